@@ -7,11 +7,11 @@ use etch_os::logging::Level;
 use etch_tls::{Acceptor, Event};
 
 use crate::env_file::EnvFile;
-use crate::former::FORMER;
+use crate::former::{FORMER, REMOVED};
 use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
 use crate::parse::{ACTIONS, variable};
-use crate::{Config, Tls, Url, limits, table, tls, urls};
+use crate::{Config, Tls, Url, extension, limits, table, tls, urls};
 
 /// Names the settings that the check has read. `command_line` holds only the values from the command
 /// line, and the path of the configuration file.
@@ -42,6 +42,33 @@ pub(super) fn sources(
             .into();
     }
     names.join(", ")
+}
+
+/// Notes each flag and each assignment of the environment file that has another value in `config`,
+/// which comes from a configuration file. `unapplied` reports etch's own settings.
+pub(super) fn note_hidden(
+    config: &Config,
+    command_line: &Config,
+    env_file: &EnvFile,
+    notes: &mut Vec<Note>,
+) {
+    let flags = table::all().filter(|flag| flag.is_in_etcd && flag.has_effect);
+    for flag in flags.filter(|flag| flag.name != "config-file").chain(FORMER) {
+        let is_given = command_line.given.contains(flag.name);
+        let given =
+            is_given.then(|| (format!("--{}", flag.name), flag.show(&mut command_line.clone())));
+        for (place, value) in given.into_iter().chain(env_file.get(&variable(flag.name))) {
+            let mut changed = config.clone();
+            let is_same = flag.kind.set(&mut changed, &value).is_ok() && changed == *config;
+            if !value.is_empty() && !is_same {
+                let why = format!(
+                    "{place} has no effect beside a configuration file: move the setting into {}",
+                    config.config_file
+                );
+                notes.push(extension::ignored(&place, &why));
+            }
+        }
+    }
 }
 
 /// The report on a configuration. `validated` is the result of reading and validating it.
@@ -89,6 +116,7 @@ pub(super) fn report(
 /// does not count.
 fn is_unread_key(note: &Note) -> bool {
     matches!(note.kind, NoteKind::UnknownKey | NoteKind::MisplacedKey)
+        && !REMOVED.contains(&note.text("key"))
         && table::find(note.text("key")).is_none_or(|flag| flag.has_effect)
 }
 
@@ -112,6 +140,9 @@ impl Report {
         }
         if config.client_side_urls().any(Url::is_tls) {
             self.check_tls("client", &config.client_tls, config);
+        } else if config.client_tls.options.client_cert_auth {
+            self.errors
+                .push("--client-cert-auth has no effect, because no client URL has https".into());
         }
         self.check_tls("peer", &config.peer_tls, config);
     }
@@ -156,7 +187,7 @@ mod tests {
         let at = dir.path().display();
         fs::write(dir.path().join("limits"), "limits: [{user: a, watchers: 1}]").expect("written");
         let file = format!(
-            "limits-file: {at}/limits\naccess-log: {at}/access\nlog-outputs: [{at}/log]\nforce: true\n"
+            "limits-file: {at}/limits\naccess-log: {at}/access\nlog-outputs: [{at}/log]\nforce: true\nproxy: 'off'\n"
         );
         let loaded = run_with_file(&["--check-config"], &file).0;
         let Loaded::Print(text) = loaded else { panic!("{loaded:?}") };
@@ -184,12 +215,23 @@ mod tests {
     }
 
     #[test]
+    fn a_flag_for_access_control_that_has_no_effect_fails_the_check() {
+        let args = ["--check-config", "--client-cert-auth"];
+        for ((loaded, _), why) in
+            [(run_with_file(&args, "name: a"), " beside"), (run(&args, &[]), ", because")]
+        {
+            let Loaded::Complain(text, 1) = loaded else { panic!("{loaded:?}") };
+            assert!(text.contains(&format!("--client-cert-auth has no effect{why}")), "{text}");
+        }
+    }
+
+    #[test]
     fn the_report_names_what_was_checked() {
         let env = [("ETCD_MEMORY_LIMIT", "1GiB"), ("ETCD_DATA_DIR", ""), ("HOME", "/")];
         for ((loaded, _), line) in [
             (run(&["--check-config"], &env[1..]), "only the defaults"),
             (run(&["--check-config", "--name=a"], &env), "--name, ETCD_MEMORY_LIMIT\n"),
-            (run_with_file(&["--check-config", "--name=a"], ""), "the configuration file /"),
+            (run_with_file(&["--check-config", "--name=a"], "name: a"), "the configuration file /"),
         ] {
             let Loaded::Print(text) = loaded else { panic!("{loaded:?}") };
             assert!(text.contains(&format!("checked: {line}")), "{text}");

@@ -1,7 +1,7 @@
 //! Flags of etcd 3.5 and 3.6 that etcd 3.7 has renamed or replaced with feature gates.
 //!
 //! etcd 3.7 refuses the old names. etch accepts them, so that it can replace an older etcd, for
-//! example under an older kubeadm. Flags that have no successor are not included.
+//! example under an older kubeadm.
 
 use crate::table::{Flag, Kind, own};
 
@@ -12,6 +12,23 @@ const fn renamed(name: &'static str, current: &'static str) -> Flag {
 const fn gate(name: &'static str, gate: &'static str) -> Flag {
     own(name, Kind::Gate(gate), "")
 }
+
+/// Settings that etcd has removed and ignores in a file. Its sample configuration and many templates
+/// still have them, so they do not fail `--check-config`.
+pub(super) const REMOVED: &[&str] = &[
+    "debug",
+    "discovery",
+    "discovery-proxy",
+    "enable-v2",
+    "log-output",
+    "log-package-levels",
+    "proxy",
+    "proxy-dial-timeout",
+    "proxy-failure-wait",
+    "proxy-read-timeout",
+    "proxy-refresh-interval",
+    "proxy-write-timeout",
+];
 
 /// The old flag names. The help text does not list them.
 pub(super) static FORMER: &[Flag] = &[

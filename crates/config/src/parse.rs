@@ -61,6 +61,10 @@ pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), C
                 _ => CommandLineError::Unknown(name.to_owned()),
             });
         };
+        // The check must not approve a file that it has not read.
+        if name == "env-file" && config.given.contains(name) {
+            return Err(CommandLineError::Flag("--env-file can be given only once".into()));
+        }
         let value = match value {
             Some(value) => value,
             None if flag.is_switch() => "true".to_owned(),

@@ -114,7 +114,7 @@ pub(super) fn load(
     if config.version {
         return Loaded::Print(help::version());
     }
-    let mut env_file = match EnvFile::read(&config) {
+    let env_file = match EnvFile::read(&config) {
         Ok(file) => file,
         Err(error) => return Loaded::Complain(format!("error: {error}\n"), 1),
     };
@@ -145,7 +145,9 @@ pub(super) fn load(
                 Err(anyhow!(error))
             }
             Ok(()) => {
-                env_file.check_hidden(&config);
+                if config.check_config {
+                    check::note_hidden(&config, &command_line, &env_file, notes);
+                }
                 Ok(())
             }
         }

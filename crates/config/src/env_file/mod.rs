@@ -15,7 +15,7 @@ use etch_gotext::os_error_text;
 
 use self::syntax::Assignment;
 pub use self::syntax::parse;
-use crate::former::FORMER;
+use crate::former::{FORMER, REMOVED};
 use crate::parse::{ACTIONS, is_secret, letters, variable};
 use crate::{Config, table};
 
@@ -63,6 +63,7 @@ impl EnvFile {
             }
         } else if let Some(("etcd" | "etch", rest)) = lower.split_once('_')
             && name != WITHOUT_FLAG
+            && !REMOVED.iter().any(|flag| variable(flag) == *name)
         {
             let spelling = format!("etcd{}", letters(rest));
             let meant = known.iter().find(|known| letters(known) == spelling);
@@ -70,7 +71,9 @@ impl EnvFile {
             self.errors.push(format!("{place}: {name} is unknown{}", hint.unwrap_or_default()));
             return;
         }
-        self.variables.insert(name.clone(), assignment);
+        if let Some(earlier) = self.variables.insert(name.clone(), assignment) {
+            self.warnings.push(format!("{place}: {} replaces line {}", earlier.name, earlier.line));
+        }
     }
 
     /// Whether the file assigns the variable.
@@ -85,21 +88,9 @@ impl EnvFile {
         inherited.iter().filter(|(name, _)| !self.has(name)).cloned().chain(own).collect()
     }
 
-    /// Adds an error for each setting of etcd that has another value in `config`, which comes from
-    /// a configuration file. `unapplied` reports etch's own settings.
-    pub fn check_hidden(&mut self, config: &Config) {
-        let flags = table::all().filter(|flag| flag.is_in_etcd && flag.has_effect);
-        for flag in flags.filter(|flag| flag.name != "config-file").chain(FORMER) {
-            let assignment = self.variables.get(&variable(flag.name));
-            let Some(Assignment { line, name, value }) = assignment else { continue };
-            let mut changed = config.clone();
-            let is_same = flag.kind.set(&mut changed, value).is_ok() && changed == *config;
-            if !value.is_empty() && !is_same {
-                self.errors.push(format!(
-                    "{}:{line}: {name} has no effect beside a configuration file: move the setting into {}",
-                    self.path, config.config_file
-                ));
-            }
-        }
+    /// Returns the place of a variable's assignment, for a message, and its value.
+    pub fn get(&self, name: &str) -> Option<(String, String)> {
+        let Assignment { line, value, .. } = self.variables.get(name)?;
+        Some((format!("{}:{line}: {name}", self.path), value.clone()))
     }
 }

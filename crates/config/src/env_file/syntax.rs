@@ -176,17 +176,18 @@ impl<'a> Reader<'a> {
     fn value(&mut self) -> Vec<u8> {
         let (line, start) = (self.line, self.rest);
         let mut value = Vec::new();
-        let follows_blank = loop {
-            let blanks = self.take_while(is_blank);
+        loop {
+            self.take_while(is_blank);
             let Some(quote) = self.take_if(|byte| matches!(byte, b'"' | b'\'')) else {
-                break !blanks.is_empty();
+                break;
             };
             if self.quoted(quote, &mut value).is_none() {
                 self.report(line, Mistake::OpenQuote);
                 return value;
             }
-        };
-        self.unquoted(follows_blank, &mut value);
+        }
+        // A closing quote separates a comment as a blank does.
+        self.unquoted(!self.taken_since(start).is_empty(), &mut value);
         let mut later_words = self.taken_since(start).split(u8::is_ascii_whitespace).skip(1);
         if later_words.any(|word| word.starts_with(b"ETCD_") && word.contains(&b'=')) {
             self.report(line, Mistake::AssignmentInValue);

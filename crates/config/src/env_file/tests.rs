@@ -24,6 +24,7 @@ fn a_setting_that_is_written_in_vain_fails_the_check() {
     let rows: &[(&[u8], &str)] = &[
         (b"ETCD_DATA_DIR=/data # the SSD", "F:1: systemd reads \" #\""),
         (b"\r\nETCD_DATA_DIR='/data'\t# the SSD", "F:2: systemd reads \" #\""),
+        (b"ETCD_DATA_DIR='/data'# the SSD", "F:1: systemd reads \" #\""),
         (b"ETCD_DATA_DIR= # none", "F:1: systemd reads \" #\""),
         (b"A='\n'\nexport ETCD_NAME=secret", "F:3: systemd ignores this line; remove"),
         (b"ETCD_NAME: secret", "F:1: systemd ignores this line; write"),
@@ -58,13 +59,14 @@ fn a_file_that_systemd_reads_as_it_is_meant_passes() {
         b"ETCD_DATA_DIR='/a #1'\nETCD_WAL_DIR=/a#1\nETCD_NAME=a \\#1",
         b"#A=b,\\\n#  c\nETCD_MEMORY_LIMIT=lots\nETCD_MEMORY_LIMIT=1\\\nGiB",
         b"ETCD_NAME=\nETCDCTL_API=3\nETCD_UNSUPPORTED_ARCH=arm\nETCD_BACKEND_BBOLT_FREELIST_TYPE=map",
-        b"ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK=true",
+        b"ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK=true\nETCD_ENABLE_V2=false",
         b"ETCD_CONFIG_FILE=/dev/null\nETCD_PRE_VOTE=true\nETCD_NAME=",
     ];
     for text in texts {
         let (has_passed, report) = check(text, &[]);
         assert!(has_passed, "{report}");
     }
+    assert!(check("ETCD_NAME=a\nETCD_NAME=b", &[]).1.contains("F:2: ETCD_NAME replaces line 1"));
     assert!(check("ETCD_NAME=$HOST", &[]).1.contains("warning: F:1: systemd does not expand"));
 }
 
@@ -82,6 +84,8 @@ fn the_flag_needs_a_check_and_a_file() {
         let loaded = run(args, &[]).0;
         assert!(matches!(loaded, Loaded::Complain(text, 1) if text.contains("--env-file")));
     }
+    let twice = run(&["--check-config", "--env-file=a", "--env-file=/dev/null"], &[]).0;
+    assert!(matches!(twice, Loaded::Complain(text, 2) if text.contains("only once")));
 }
 
 /// Every sequence of up to three pieces: as a file's start, inside of a value, and as a file's end.
