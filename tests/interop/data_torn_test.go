@@ -96,6 +96,10 @@ func TestTornCopiesAreRefused(t *testing.T) {
 		fine(t, os.WriteFile(path, good, 0o600))
 		tear()
 		checkCopy(t, path, false, why, "etchctl snapshot save")
+		hasParts(t, "doctor", utl(asEtcdutl(t), ".", "doctor", s.Dir), "damaged-database")
+		for _, source := range []string{path, s.Dir} {
+			hasParts(t, "get", utl(asEtcdutl(t), ".", "get", "--skip-hash-check", source, "k/"), why)
+		}
 	}
 
 	fine(t, os.WriteFile(path, good, 0o600))

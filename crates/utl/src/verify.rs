@@ -72,7 +72,11 @@ impl Findings<'_> {
     }
 
     /// Returns the value of `outcome`, or reports its error as damage with the prefix `what`.
-    fn take<T, E: std::fmt::Display>(&mut self, what: &str, outcome: Result<T, E>) -> Option<T> {
+    pub fn take<T, E: std::fmt::Display>(
+        &mut self,
+        what: &str,
+        outcome: Result<T, E>,
+    ) -> Option<T> {
         outcome.map_err(|e| self.add(format!("{what}: {e}"))).ok()
     }
 }

@@ -10,8 +10,8 @@ use etch_raft_node::restore::digest;
 
 use super::facts::{Input, Log};
 use super::finding::{Finding, Severity, Target};
-use crate::files;
 use crate::verify::{self, Findings, Kind};
+use crate::{files, torn};
 
 /// The maximum number of faults shown per file. A file can have a fault in every page.
 const SHOWN: usize = 3;
@@ -86,8 +86,12 @@ pub fn look(
         files = faults(|found| verify::check_snapshots(snap, None, found)).0;
     }
     let mut checked = None;
-    let (data, leases) =
-        faults(|found| checked = verify::check_database(database, read.as_ref(), found));
+    let (data, leases) = faults(|found| {
+        checked = verify::check_database(database, read.as_ref(), found);
+        if let Some(checked) = &checked {
+            found.take("tree", torn::check_pages(database, checked));
+        }
+    });
     let action = if matches!(input, Input::Member { .. }) { SALVAGE } else { REPLACE };
     let error = |code, what: String, effect: &str| {
         Finding::new(code, what, action).on(targets, |_| Some((Severity::Error, effect)))

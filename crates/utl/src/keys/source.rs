@@ -19,6 +19,17 @@ use prost::Message as _;
 
 use crate::{doctor, failed, files, salvage, torn};
 
+/// Fails for a torn copy. A damaged row fails only the reads that need the row.
+fn refuse_torn(root: &backend::Snapshot) -> Result<(), Failure> {
+    match torn::check_copy(root) {
+        Err(why) if backend::Damage::of(&why).is_none_or(|damage| damage.row.is_none()) => {
+            torn::advise();
+            Err(files::invalid(&why))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Loads the state at `path`. Also returns the locked database file, which keeps servers from
 /// opening it.
 pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Failure> {
@@ -33,15 +44,16 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
                 path.display()
             )));
         }
-        torn::check_buckets(&root)
-            .inspect_err(|_| torn::advise())
-            .map_err(|why| files::invalid(&why))?;
+        if matches.is_on("skip-hash-check") {
+            refuse_torn(&root)?;
+        }
         return Ok((load(root)?, lock));
     }
     if matches!(path.join("member").try_exists(), Ok(false)) {
         return Err(failed(doctor::no_member(path)));
     }
     let (root, lock) = files::open_to_read(&files::db_path(path), matches)?;
+    refuse_torn(&root)?;
     let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
     let wal_dir = given.map_or_else(|| files::wal_dir(path), PathBuf::from);
     let in_log =
