@@ -266,7 +266,7 @@ runtimeClassName: ""
 hostAliases: []
 shareProcessNamespace: false
 # The longest time for which a stopping pod sends its clients away gradually (--drain-timeout).
-# Default: 20, but 0 for a single read replica.
+# Default: 20. A single read replica does not drain.
 drainTimeoutSeconds: null
 # Default: drainTimeoutSeconds plus 20.
 terminationGracePeriodSeconds: ""

@@ -66,13 +66,21 @@ func TestChartGracePeriodCoversTheDrain(t *testing.T) {
 		"drainTimeoutSeconds=0":            {"terminationGracePeriodSeconds: 20", "name: ETCD_DRAIN_TIMEOUT"},
 		"terminationGracePeriodSeconds=60": {"terminationGracePeriodSeconds: 60"},
 	} {
-		out := ok[string](t)(helm(t, "", "template", "shop", chart, "--set=auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a,readReplicas.count=1,"+value))
+		out := ok[string](t)(helm(t, "", "template", "shop", chart, "--set=auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a,readReplicas.count=2,"+value))
 		for _, part := range want {
 			// Once for the members, and once for the replicas.
 			if count := strings.Count(out, part); count != 2 {
 				t.Errorf("with %s, the objects have %q %d times", value, part, count)
 			}
 		}
+	}
+}
+
+func TestChartDoesNotDrainASingleReplica(t *testing.T) {
+	t.Parallel()
+	out := ok[string](t)(helm(t, "", "template", "shop", chart, "--show-only=templates/read-replicas.yaml", "--set=auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a,readReplicas.count=1,drainTimeoutSeconds=30"))
+	if strings.Contains(out, "ETCD_DRAIN_TIMEOUT") {
+		t.Error(out)
 	}
 }
 

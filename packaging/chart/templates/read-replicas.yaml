@@ -16,9 +16,14 @@
   "ETCD_ARCHIVE_URL" ""
   "ETCD_ADVERTISE_CLIENT_URLS" (printf "%s://%s.%s.svc.%s:%d" (include "etch.scheme" $v.auth.client) $name (include "etch.namespace" .) $v.clusterDomain (int $v.service.ports.client))
 }}
+{{- /* A single replica must not drain, because its Service has no other pod for the clients. */}}
+{{- $mayDrain := gt (int $v.readReplicas.count) 1 }}
 {{- $variables := list }}
 {{- range include "etch.environment" . | fromYamlArray }}
 {{- $isOfMembers := regexMatch "^(AWS_|ETCDCTL_|ETCD_(ARCHIVE|AUTO_COMPACTION|AUTO_JOIN|INITIAL|LISTEN_PEER))" .name }}
+{{- if and (not $mayDrain) $v.drainTimeoutSeconds (eq .name "ETCD_DRAIN_TIMEOUT") }}
+{{- $isOfMembers = eq (toString .value) (printf "%ds" (int $v.drainTimeoutSeconds)) }}
+{{- end }}
 {{- if or (eq .name "ETCD_AUTO_JOIN_PASSWORD_FILE") (not (or $isOfMembers (hasKey $own .name))) }}{{ $variables = append $variables . }}{{ end }}
 {{- end }}
 {{- range $name, $value := $own }}{{ $variables = append $variables (dict "name" $name "value" $value) }}{{ end }}
@@ -47,8 +52,7 @@ spec:
           command: [etcd, {{ printf "--replica-of=%s" (join "," $sources) | quote }}]
           env: {{- toYaml $variables | nindent 12 }}
           {{- $from := list }}
-          {{- /* A single replica must not drain, because its Service has no other pod for the clients. */}}
-          {{- if gt (int $v.readReplicas.count) 1 }}{{ $from = list (include "etch.defaultVariables" . | fromYaml) }}{{ end }}
+          {{- if $mayDrain }}{{ $from = list (include "etch.defaultVariables" . | fromYaml) }}{{ end }}
           {{- with $v.extraEnvVarsCM }}{{ $from = append $from (dict "configMapRef" (dict "name" .)) }}{{ end }}
           {{- with $v.extraEnvVarsSecret }}{{ $from = append $from (dict "secretRef" (dict "name" .)) }}{{ end }}
           {{- $resources := $v.readReplicas.resources | default (include "etch.resources" . | fromYaml).resources }}
