@@ -37,7 +37,10 @@ func TestFleetCountsProvokedFaults(t *testing.T) {
 	f.settle(t, false)
 	expect(lostLeases, 1)
 
-	// The silent watchers resume at a compacted revision.
+	// The silent watchers resume at a compacted revision. Only now are all watches open, so the revision is chosen
+	// anew: the first mark writes past the watches, and the second mark reads that revision.
+	f.mark(t, false)
+	f.mark(t, false)
 	f.compact(t)
 	f.reconnect(t)
 	expect(canceledWatches, plan.clients/10)
