@@ -111,6 +111,21 @@ func TestLostDeletionOfAWaiterIsNotRepeatedBesideEtcd(t *testing.T) {
 	}
 }
 
+func TestLineBreakAfterARequestDoesNotHideTheClose(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"etcd", "etch"} {
+		s := startServer(t, program)
+		client := newClient(t, s)
+		putValue(t, client, "job/holder", "")
+		body := fmt.Sprintf(`{"name":"am9i","lease":%d}`, newLease(t, client, 600))
+		conn := ok[net.Conn](t)(net.Dial("tcp", s.Endpoint()))
+		ok[int](t)(fmt.Fprintf(conn, "POST /v3/lock/lock HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%s\r\n", len(body), body))
+		awaitKeyCount(t, client, "job/", 2)
+		fine(t, conn.Close())
+		awaitKeyCount(t, client, "job/", 1)
+	}
+}
+
 func TestAbandonedPromotionIsNotForwarded(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch"})

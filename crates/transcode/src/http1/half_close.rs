@@ -25,6 +25,10 @@ pub(super) struct HalfClosing<IO> {
     silence: Option<Pin<Box<Sleep>>>,
     /// Whether the last write waits for the client to read. That time does not count as silence.
     is_blocked: bool,
+    /// Whether hyper waits for input, and so would notice its end.
+    is_reading: bool,
+    /// The byte that [`HalfClosing::look_for_end`] has read instead of the end.
+    next_byte: Option<u8>,
 }
 
 /// The switch that makes a [`HalfClosing`] connection report the end of its input at once.
@@ -43,9 +47,40 @@ impl<IO> HalfClosing<IO> {
         let switch = Passthrough(Arc::clone(&is_passthrough));
         let time = time.unwrap_or_default();
         (
-            Self { io, time, stop: stop.clone(), is_passthrough, silence: None, is_blocked: false },
+            Self {
+                io,
+                time,
+                stop: stop.clone(),
+                is_passthrough,
+                silence: None,
+                is_blocked: false,
+                is_reading: true,
+                next_byte: None,
+            },
             switch,
         )
+    }
+}
+
+impl<IO: AsyncRead + Unpin> HalfClosing<IO> {
+    /// Reports the end of the input while hyper does not read. hyper stops reading during a request if
+    /// further bytes have followed the request, such as a line break.
+    fn look_for_end(&mut self, cx: &mut Context<'_>) {
+        if self.is_reading
+            || self.next_byte.is_some()
+            || self.stop.has_hung_up()
+            || self.is_passthrough.load(Ordering::Relaxed)
+        {
+            return;
+        }
+        let mut byte = [0];
+        let mut buf = ReadBuf::new(&mut byte);
+        if Pin::new(&mut self.io).poll_read(cx, &mut buf).is_ready() {
+            self.next_byte = buf.filled().first().copied();
+            if self.next_byte.is_none() {
+                self.stop.hang_up();
+            }
+        }
     }
 }
 
@@ -57,7 +92,15 @@ impl<IO: AsyncRead + Unpin> AsyncRead for HalfClosing<IO> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let room = buf.remaining();
-        let result = ready!(Pin::new(&mut this.io).poll_read(cx, buf));
+        if let Some(byte) = this.next_byte.take_if(|_| room > 0) {
+            buf.put_slice(&[byte]);
+            // Without this read, a large body would arrive byte by byte. The next read repeats a failure.
+            let _ = Pin::new(&mut this.io).poll_read(cx, buf);
+            return Poll::Ready(Ok(()));
+        }
+        let result = Pin::new(&mut this.io).poll_read(cx, buf);
+        this.is_reading = result.is_pending();
+        let result = ready!(result);
         let has_ended = match &result {
             Ok(()) => room > 0 && buf.remaining() == room,
             // TLS reports the end of the input as this error, unless the client announced it.
@@ -91,7 +134,7 @@ impl<IO> HalfClosing<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> AsyncWrite for HalfClosing<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HalfClosing<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -115,6 +158,8 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for HalfClosing<IO> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes whenever its task runs.
+        self.look_for_end(cx);
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
         self.is_blocked = flushed.is_pending();
         flushed
