@@ -11,7 +11,7 @@ impl Cluster {
         cluster
     }
 
-    fn connect(&mut self, member: usize, checks_terms: bool) {
+    pub(super) fn connect(&mut self, member: usize, checks_terms: bool) {
         let others = ALL.iter().filter(|other| **other != member);
         let to = |other: &usize| Connection {
             member: self.id(*other),

@@ -133,6 +133,19 @@ fn a_paused_source_drops_the_proposals_that_waited_for_it() {
     assert_eq!([5000, 1500, 500].map(|age_ms| cluster.passes_put(age_ms)), [false, false, true]);
 }
 
+/// invariant I13: the source cannot know whether the replica's client still waits.
+#[test]
+fn a_source_that_is_cut_off_keeps_no_proposal_for_its_return() {
+    let mut cluster = Cluster::with_replica();
+    let (term, before) = (cluster.members[2].node.view().term(), cluster.members[0].revision());
+    cluster.members[2].node.set_connected(Vec::new());
+    assert!(!cluster.passes_bound_put(0, Some(term)));
+    cluster.connect(2, true);
+    cluster.wait(200, ALL);
+    assert_eq!(cluster.members[0].revision(), before);
+    assert!(cluster.passes_bound_put(0, Some(term)));
+}
+
 #[test]
 fn a_source_passes_the_term_of_a_proposal_on() {
     let mut cluster = Cluster::checking_terms();
