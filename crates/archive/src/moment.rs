@@ -420,6 +420,14 @@ fn out_of_range(moment: Moment, lineage: &[Range], at: Option<usize>) -> Error {
         ));
     };
     let range = &lineage[at];
+    // The member that took the oldest base may have been ahead of the member that timestamped the log.
+    if matches!(moment, Moment::Time(_)) && moment.is_before(range.last()) {
+        return Error::Ambiguous(format!(
+            "{} is ambiguous, because the times of the log and of the oldest base disagree; give rev:{} or a later revision",
+            moment.text(),
+            range.bases[0].revision
+        ));
+    }
     let next = lineage[..at].last();
     let moment = moment.text();
     let number = range.timeline.number;
