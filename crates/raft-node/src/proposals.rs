@@ -187,11 +187,10 @@ impl<T: Caller> Node<T> {
     }
 
     fn can_forward(&self) -> bool {
-        self.has_connected_leader() && self.can_send()
-    }
-
-    fn has_connected_leader(&self) -> bool {
-        self.raft.leader() != 0 && self.is_connected_to(self.raft.leader())
+        self.raft.leader() != 0
+            && self.is_connected_to(self.raft.leader())
+            && self.can_send()
+            && self.follower.as_ref().is_none_or(|follower| !follower.is_cut_off())
     }
 
     /// Records whether a caller's proposal would have to wait for a leader now.
@@ -248,13 +247,6 @@ impl<T: Caller> Node<T> {
             Origin::Node { as_leader_of } => {
                 mutant!(DeposedLeaderRevokes, return true);
                 as_leader_of.is_none_or(leads_in)
-            }
-            // Only the replica that holds the call may let a write wait for a leader. The replica
-            // sends the write again in the next term.
-            Origin::Peer { bound_to: Some(_), .. }
-                if !self.raft.is_leader() && !self.has_connected_leader() =>
-            {
-                false
             }
             // This member cannot know whether the call has ended. While it leads, the proposal cannot overtake a newer
             // write. An unbound proposal is forwarded to the next leader only within an election timeout, so that a

@@ -37,6 +37,8 @@ struct SourceLink {
     proposed: usize,
     /// The `proposal_term` of this source's last heartbeat.
     proposal_term: Option<u64>,
+    /// Whether the source could not pass a proposal on, by its last heartbeat.
+    is_cut_off: bool,
     acknowledged: u64,
     unacknowledged: Unacknowledged,
 }
@@ -69,6 +71,12 @@ impl Follower {
     /// too many bytes of proposals are unacknowledged.
     pub fn has_room(&self) -> bool {
         self.source.as_ref().is_some_and(|source| source.proposed < FEED_PROPOSAL_BYTES_MAX)
+    }
+
+    /// Whether the source has reported that it cannot reach the leader. Proposals then wait in the
+    /// replica, which knows when their calls end.
+    pub fn is_cut_off(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| source.is_cut_off)
     }
 
     /// The term to which the current source allows proposals to be bound.
@@ -117,6 +125,7 @@ impl<T: Caller> Node<T> {
             Message::Heartbeat(heartbeat) => {
                 source.stage = Stage::Follows;
                 source.proposal_term = heartbeat.proposal_term;
+                source.is_cut_off = heartbeat.is_cut_off();
                 self.view.set_source_heartbeat(heartbeat);
                 self.append(leader, term, Vec::new())
             }

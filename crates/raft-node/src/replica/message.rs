@@ -121,6 +121,14 @@ pub struct Heartbeat {
     pub connected_ms: Vec<(u64, u64)>,
 }
 
+impl Heartbeat {
+    /// Whether the member at the start of the replication chain has no connection to its leader.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.path.first().is_some_and(|member| *member != self.leader)
+            && !self.connected_ms.iter().any(|(peer, _)| *peer == self.leader)
+    }
+}
+
 /// The reason why the connection between a replica and its source ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

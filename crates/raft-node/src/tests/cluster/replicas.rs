@@ -135,15 +135,26 @@ fn a_paused_source_drops_the_proposals_that_waited_for_it() {
 
 /// invariant I13: the source cannot know whether the replica's client still waits.
 #[test]
-fn a_source_that_is_cut_off_keeps_no_proposal_for_its_return() {
+fn a_write_waits_in_the_replica_while_the_source_is_cut_off() {
     let mut cluster = Cluster::with_replica();
-    let (term, before) = (cluster.members[2].node.view().term(), cluster.members[0].revision());
+    let mut replica = World::replica();
     cluster.members[2].node.set_connected(Vec::new());
-    assert!(!cluster.passes_bound_put(0, Some(term)));
-    cluster.connect(2, true);
-    cluster.wait(200, ALL);
-    assert_eq!(cluster.members[0].revision(), before);
-    assert!(cluster.passes_bound_put(0, Some(term)));
+    for is_connected in [false, true] {
+        cluster.wait(200, ALL);
+        let mut sent = cluster.members[2].out.links.drain(..).map(|(_, message)| message);
+        let heartbeat = sent.rfind(|message| matches!(message, Link::Heartbeat(_)));
+        drop(sent);
+        // The replica of this test has the id of the cluster's leader.
+        let Some(Link::Heartbeat(mut heartbeat)) = heartbeat else { panic!("no heartbeat") };
+        heartbeat.leader += 1;
+        heartbeat.connected_ms.iter_mut().for_each(|(peer, _)| *peer += 1);
+        replica.hear_replica(1, Link::Heartbeat(heartbeat));
+        replica.put("key", is_connected.into());
+        replica.settle();
+        let has_left = replica.out.links.iter().any(|(_, m)| matches!(m, Link::Propose { .. }));
+        assert_eq!(has_left, is_connected);
+        cluster.connect(2, true);
+    }
 }
 
 #[test]
