@@ -83,6 +83,18 @@ func TestTornCopiesAreRefused(t *testing.T) {
 	reuse := func(page, from uint64) func() {
 		return func() { damage(t, path, int64(page*size+8), good[from*size+8:(from+1)*size]) }
 	}
+	// Only a page that a later commit has appended still has the first revisions.
+	grow := func() {
+		for at := 2 * size; at < uint64(len(good)); at += size {
+			if bytes.Contains(good[at:at+size], []byte("k/000")) {
+				damage(t, path, int64(at), make([]byte, size))
+			}
+		}
+		reuse(keys, leaf)()
+		first := binary.LittleEndian.Uint64(good[keys*size+24:])
+		grown := binary.LittleEndian.AppendUint64(ok[[]byte](t)(os.ReadFile(path)), uint64(len(good))/size)
+		fine(t, os.WriteFile(path, append(grown, good[first*size+8:(first+1)*size]...), 0o600))
+	}
 	drop := func(name string) func() {
 		return func() { edit(func(tx *bolt.Tx) error { return tx.DeleteBucket([]byte(name)) }) }
 	}
@@ -90,6 +102,7 @@ func TestTornCopiesAreRefused(t *testing.T) {
 		"a key where a bucket belongs": reuse(root, leaf),
 		"a bucket where a key belongs": reuse(keys, root),
 		"are missing in the tree":      reuse(keys, leaf),
+		"that are not compacted":       grow,
 		"the bucket `key` is missing":  drop("key"),
 		"the bucket `meta` is missing": drop("meta"),
 	} {

@@ -115,7 +115,7 @@ impl Bolt {
 pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
     let file = disk.open(path, Open::Read)?;
     let meta = Meta::read(&*file).map_err(|e| in_file(e, path))?;
-    let map = file.map(file.len()?.min(meta.len()))?;
+    let map = file.map(file.len()?)?;
     let root = Root::new(SharedFile::new(&file, true), map, meta, PageUsage::default())
         .map_err(|e| in_file(e, path))?;
     Ok(Snapshot::new(Arc::new(root)))

@@ -389,14 +389,15 @@ impl Snapshot {
     }
 
     /// Returns the page of a leaf that has a wanted key. This searches the whole file, including the
-    /// pages that the tree does not reach.
+    /// pages that the tree does not reach. The file must be from `open_read_only`, whose mapping ends
+    /// with the file.
     pub fn find_in_any_leaf(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<u64> {
-        let view = self.view(OnCacheMiss::Fault);
-        let end = view.high.min((view.bytes.len() / view.page_size) as u64);
+        let mut view = self.view(OnCacheMiss::Fault);
+        view.high = (view.bytes.len() / view.page_size) as u64;
         let has_key = |page: Page<'_>| {
             page.leaf && (0..page.count).any(|i| page.key(i).is_ok_and(&is_wanted))
         };
-        (2..end).find(|id| view.page(*id).is_ok_and(has_key))
+        (2..view.high).find(|id| view.page(*id).is_ok_and(has_key))
     }
 }
 
