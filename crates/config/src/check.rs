@@ -140,11 +140,43 @@ impl Report {
         }
         if config.client_side_urls().any(Url::is_tls) {
             self.check_tls("client", &config.client_tls, config);
-        } else if config.client_tls.options.client_cert_auth {
-            self.errors
-                .push("--client-cert-auth has no effect, because no client URL has https".into());
         }
         self.check_tls("peer", &config.peer_tls, config);
+        let client_urls =
+            [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+        self.check_port(
+            "client",
+            &config.client_tls,
+            &client_urls,
+            config.client_side_urls().any(Url::is_tls),
+        );
+        self.check_port(
+            "peer",
+            &config.peer_tls,
+            &config.listen_peer_urls,
+            !config.replica_of.is_empty(),
+        );
+    }
+
+    /// Checks that a port's URLs fit its TLS settings. With `has_other_use`, other connections use
+    /// these settings, so that a port without TLS may be intended.
+    fn check_port(&mut self, side: &str, tls: &Tls, urls: &[Url], has_other_use: bool) {
+        let options = &tls.options;
+        let has_names = !options.allowed_cns.is_empty() || !options.allowed_hostnames.is_empty();
+        let has_tls = urls.iter().any(Url::is_tls);
+        if has_tls && options.is_empty() && !tls.auto {
+            self.errors.push(format!("{side} TLS: a URL has https, but there is no certificate"));
+        }
+        if has_names && !options.demands_certificates() {
+            self.errors.push(format!(
+                "{side} TLS: the allowed names have no effect without a trusted CA file"
+            ));
+        }
+        for url in urls.iter().filter(|url| !url.is_tls() && options.demands_certificates()) {
+            let lines =
+                if has_tls || has_other_use { &mut self.warnings } else { &mut self.errors };
+            lines.push(format!("{side} TLS: no certificate is checked on {url}, which has no TLS"));
+        }
     }
 
     fn check_limits(&mut self, path: &str) {
@@ -216,12 +248,20 @@ mod tests {
 
     #[test]
     fn a_flag_for_access_control_that_has_no_effect_fails_the_check() {
-        let args = ["--check-config", "--client-cert-auth"];
-        for ((loaded, _), why) in
-            [(run_with_file(&args, "name: a"), " beside"), (run(&args, &[]), ", because")]
-        {
+        let check = |flag| run(&["--check-config", flag], &[]);
+        for ((loaded, _), error) in [
+            (
+                run_with_file(&["--check-config", "--client-cert-auth"], "name: a"),
+                "--client-cert-auth has no effect",
+            ),
+            (check("--client-cert-auth"), "client TLS: no certificate is checked"),
+            (check("--trusted-ca-file=ca.crt"), "client TLS: no certificate is checked"),
+            (check("--peer-client-cert-auth"), "peer TLS: no certificate is checked"),
+            (check("--client-cert-allowed-hostname=a"), "client TLS: the allowed names"),
+            (check("--listen-peer-urls=https://127.0.0.1:1"), "peer TLS: a URL has https"),
+        ] {
             let Loaded::Complain(text, 1) = loaded else { panic!("{loaded:?}") };
-            assert!(text.contains(&format!("--client-cert-auth has no effect{why}")), "{text}");
+            assert!(text.contains(&format!("error: {error}")), "{text}");
         }
     }
 

@@ -20,6 +20,8 @@ pub(super) const REMOVED: &[&str] = &[
     "discovery",
     "discovery-proxy",
     "enable-v2",
+    "experimental-backend-bbolt-freelist-type",
+    "experimental-enable-v2v3",
     "log-output",
     "log-package-levels",
     "proxy",
