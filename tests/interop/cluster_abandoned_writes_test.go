@@ -126,6 +126,19 @@ func TestLineBreakAfterARequestDoesNotHideTheClose(t *testing.T) {
 	}
 }
 
+func TestHalfClosedClientGetsAllPipelinedAnswers(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	putValue(t, newClient(t, s), "before", "")
+	conn := ok[net.Conn](t)(net.Dial("tcp", s.Endpoint())).(*net.TCPConn)
+	defer conn.Close()
+	ok[int](t)(io.WriteString(conn, strings.Repeat("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n"+`{"key":"am9i"}`, 5)))
+	fine(t, conn.CloseWrite())
+	if answers, _ := io.ReadAll(conn); strings.Count(string(answers), "HTTP/1.1 200") != 5 {
+		t.Errorf("%s", answers)
+	}
+}
+
 func TestAbandonedPromotionIsNotForwarded(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch"})

@@ -115,17 +115,23 @@ impl StopSignal {
     /// Records that the client has closed its sending side, and dismisses the connection. The client
     /// may still read: a gateway ends its connections in this way.
     pub fn hang_up(&self) {
-        self.0.has_hung_up.store(true, Ordering::Release);
+        self.note_hang_up();
         self.0.stage.fetch_max(Stage::Dismissed as u8, Ordering::AcqRel);
         self.0.changed.notify_waiters();
     }
 
-    /// Returns whether [`StopSignal::hang_up`] has been called.
+    /// Like [`StopSignal::hang_up`], but the connection still serves the requests that it has received.
+    pub fn note_hang_up(&self) {
+        self.0.has_hung_up.store(true, Ordering::Release);
+        self.0.changed.notify_waiters();
+    }
+
+    /// Returns whether the client has closed its sending side.
     pub fn has_hung_up(&self) -> bool {
         self.0.has_hung_up.load(Ordering::Acquire)
     }
 
-    /// Completes when [`StopSignal::hang_up`] has been called.
+    /// Completes when the client has closed its sending side.
     pub fn hung_up(&self) -> impl Future<Output = ()> + use<> {
         self.clone().until(Self::has_hung_up)
     }

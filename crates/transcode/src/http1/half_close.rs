@@ -78,7 +78,7 @@ impl<IO: AsyncRead + Unpin> HalfClosing<IO> {
         if Pin::new(&mut self.io).poll_read(cx, &mut buf).is_ready() {
             self.next_byte = buf.filled().first().copied();
             if self.next_byte.is_none() {
-                self.stop.hang_up();
+                self.stop.note_hang_up();
             }
         }
     }
