@@ -20,8 +20,12 @@ use crate::header::{self, Refused};
 use crate::peer::{Peer, StreamKind};
 use crate::transport::Transport;
 
-/// The minimum interval between two attempts to open the same stream.
-const REDIAL_DELAY: Duration = Duration::from_millis(100);
+/// The interval between two attempts to open the same stream, just after the stream was lost. A
+/// dying process closes its sockets one by one, so the first attempt can still reach its listener.
+/// The followers must all notice the end within a few milliseconds, or their campaigns collide.
+const REDIAL_DELAY_MIN: Duration = Duration::from_millis(1);
+/// The interval doubles with each attempt, up to this limit.
+const REDIAL_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The limit of an error response's body.
 const REFUSAL_MAX: usize = 64 * 1024;
 
@@ -31,8 +35,9 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: Stream
     // The number of consecutive refused connections since the stream was lost. `None` if the stream
     // was never open, or the end of the peer's process is already reported.
     let mut silent = None;
+    let mut delay = REDIAL_DELAY_MAX;
     loop {
-        let next = Instant::now() + REDIAL_DELAY;
+        let began = Instant::now();
         if let Some((url, urls)) = peer.url() {
             match transport.open(&peer, &url, kind).await {
                 Ok((connection, body)) => {
@@ -57,7 +62,18 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: Stream
                 }
             }
         }
-        sleep_until(next).await;
+        delay = next_delay(delay, began.elapsed());
+        sleep_until(began + delay).await;
+    }
+}
+
+/// Returns the time from the start of an attempt to the start of the next attempt. `lasted`
+/// includes the time for which the stream was open.
+fn next_delay(previous: Duration, lasted: Duration) -> Duration {
+    if lasted > REDIAL_DELAY_MAX {
+        Duration::ZERO
+    } else {
+        (previous * 2).clamp(REDIAL_DELAY_MIN, REDIAL_DELAY_MAX)
     }
 }
 
@@ -161,5 +177,20 @@ impl Transport {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_stream_is_redialed_quickly_at_first() {
+        let mut delay = REDIAL_DELAY_MAX;
+        let delays = [0, 5000, 0, 0, 0, 0, 0, 0, 0, 0, 50].map(|lasted_ms| {
+            delay = next_delay(delay, Duration::from_millis(lasted_ms));
+            delay.as_millis()
+        });
+        assert_eq!(delays, [100, 0, 1, 2, 4, 8, 16, 32, 64, 100, 100]);
     }
 }
