@@ -29,7 +29,6 @@ const (
 	servicePrefix = fleetPrefix + "services/"
 
 	bulkBatch, bulkValueSize = 500, 256
-	fleetWriters             = 6
 	fleetRequestTimeout      = 5 * time.Second
 	fleetBackoff             = 50 * time.Millisecond // after the first failure of a request
 )
@@ -66,11 +65,11 @@ func startFleet(t testing.TB, plan fleetPlan, c *fleetCluster) *fleet {
 	start := time.Now()
 	f := newFleet(t, plan, c)
 	f.watches, f.sessions = make([]*fleetWatch, plan.clients), make([]*fleetSession, plan.clients)
-	for i := range plan.clients / clientsPerContender / contendersPerLock {
+	for i := range plan.locks() {
 		f.locks = append(f.locks, &fleetLock{fleet: f, prefix: fmt.Sprint(fleetPrefix, "locks/", i), isElection: i%2 == 1})
 	}
-	fine(t, forEachIndex(plan.clients, 128, func(i int) error { return f.addClient(t, i) }))
-	for i := range fleetWriters {
+	fine(t, forEachIndex(plan.clients, plan.starting, func(i int) error { return f.addClient(t, i) }))
+	for i := range plan.writers {
 		f.addWriter(t, i)
 	}
 	t.Logf("%d clients connected in %.1f s", plan.clients, time.Since(start).Seconds())
@@ -255,7 +254,7 @@ func (f *fleet) addWriter(t testing.TB, i int) {
 		f.probes = append(f.probes, probe)
 		f.running.Go(func() {
 			// The writers take turns, so that a short pause does not fall between two rounds of requests.
-			time.Sleep(f.plan.pace - time.Since(fleetEpoch)%f.plan.pace + f.plan.pace*time.Duration(i)/fleetWriters)
+			time.Sleep(f.plan.pace - time.Since(fleetEpoch)%f.plan.pace + f.plan.pace*time.Duration(i)/time.Duration(f.plan.writers))
 			for pace := time.Tick(f.plan.pace); f.ctx.Err() == nil; <-pace {
 				key := f.watches[2*random.IntN(len(f.watches)/2)].key()
 				size, start := fleetValueSizes[random.IntN(len(fleetValueSizes))], time.Now()

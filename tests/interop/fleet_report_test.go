@@ -259,8 +259,8 @@ func fleetTable(plan fleetPlan, rows []fleetRow) string {
 		route += fmt.Sprintf(": %d, %d ms from the members", plan.fronts, plan.frontDistance.Milliseconds())
 	}
 	lines := []string{
-		fmt.Sprintf("%d clients of %d users (%s), a TTL of %.0f s, %d bulk keys, %d ms between members, %d cores.",
-			plan.clients, plan.users, fleetConnectionTitles[plan.connections], plan.ttl.Seconds(), plan.bulkKeys, plan.distance.Milliseconds(), runtime.NumCPU()),
+		fmt.Sprintf("%d clients of %d users (%s), a TTL of %.0f s, %d locks, %d writers, %d bulk keys, %d ms between members, %d cores.",
+			plan.clients, plan.users, fleetConnectionTitles[plan.connections], plan.ttl.Seconds(), plan.locks(), plan.writers, plan.bulkKeys, plan.distance.Milliseconds(), runtime.NumCPU()),
 		fmt.Sprintf("%s. A rolling restart waits %v between two processes.", route, plan.restartGap),
 		"Times are the longest pauses in ms. The load generator may have caused a pause that is in parentheses.",
 		"",

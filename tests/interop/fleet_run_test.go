@@ -30,6 +30,7 @@ var (
 	fleetUsersFlag         = flag.Int("fleet-users", 10, "the number of users that the clients of TestFleet share")
 	fleetFrontsFlag        = flag.Int("fleet-fronts", 3, "the number of gateways, proxies or replicas of TestFleet")
 	fleetDrainFlag         = flag.Duration("fleet-drain", 20*time.Second, "the --drain-timeout of etch in TestFleet")
+	fleetLightFlag         = flag.Bool("fleet-light", false, "make the clients of TestFleet only hold a session and a watch")
 )
 
 // fleetPlan holds the parameters of a run.
@@ -46,6 +47,9 @@ type fleetPlan struct {
 	pace          time.Duration // between the puts of a writer, and between its gets
 	recovery      time.Duration // how long clients may take to recover from an event
 	bulkKeys      int
+	writers       int
+	hasLocks      bool
+	starting      int      // how many clients connect at the same time before the first event
 	flags         []string // further flags of the members
 	// isShort makes only the last event wait for the next renewal of every lease, which takes a third of the TTL.
 	// It also makes a rolling restart wait for the watchers after each member.
@@ -70,10 +74,18 @@ func (p fleetPlan) flagsFor(program string) []string {
 	return []string{fmt.Sprint("--drain-timeout=", p.drain)}
 }
 
+func (p fleetPlan) locks() int {
+	if !p.hasLocks {
+		return 0
+	}
+	return p.clients / clientsPerContender / contendersPerLock
+}
+
 func fullFleetPlan() fleetPlan {
 	return fleetPlan{
 		clients: 2000, ttl: 10 * time.Second, pace: 100 * time.Millisecond, recovery: 30 * time.Second, bulkKeys: 50_000,
 		route: directRoute, connections: "mixed", users: 10, fronts: 3, drain: *fleetDrainFlag,
+		writers: 6, hasLocks: true, starting: 128,
 	}
 }
 
@@ -98,6 +110,9 @@ func TestFleet(t *testing.T) {
 	plan.frontDistance = *fleetFrontDistanceFlag
 	plan.restartGap = *fleetRestartGapFlag
 	plan.connections, plan.users, plan.fronts = *fleetConnectionsFlag, *fleetUsersFlag, *fleetFrontsFlag
+	if *fleetLightFlag {
+		plan.writers, plan.hasLocks, plan.bulkKeys, plan.starting = 1, false, 0, 16
+	}
 	plan.check(t)
 	if !plan.isShort {
 		tuneRuntime(t, plan.clients)
@@ -153,7 +168,7 @@ func (p fleetPlan) compare(t *testing.T) {
 	}
 }
 
-// check refuses a fleet that has no lock, or that exceeds the limit of open files.
+// check refuses a fleet that is too small for a lock, or that exceeds the limit of open files.
 func (p fleetPlan) check(t testing.TB) {
 	if minimum := clientsPerContender * contendersPerLock; p.clients < minimum {
 		t.Fatalf("-fleet-clients must be at least %d", minimum)
