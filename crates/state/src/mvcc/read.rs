@@ -11,7 +11,7 @@ use etch_api::{Error, Status};
 use etch_disk::backend::Paging;
 
 use super::Revision;
-use super::index::{Index, Version, Walked};
+use super::index::{Counted, Index, Version, Walked};
 use super::reply::{Items, field_head, field_len};
 use super::select::Item;
 use super::store::Store;
@@ -80,6 +80,8 @@ pub(crate) trait View {
     ) -> Walked;
     /// How many keys of a range there are, if that can be told without visiting them.
     fn count(&self, range: &KeyRange, at: i64) -> Option<u64>;
+    /// Counts a part of a range by visiting its keys, from the first key or from the key `from`.
+    fn count_step(&self, range: &KeyRange, at: i64, from: Option<&[u8]>, budget: usize) -> Counted;
     /// The encoded `KeyValue` of a version.
     fn value(&self, version: Revision) -> io::Result<Bytes>;
     /// Appends versions as the `kvs` fields of a response.
@@ -144,6 +146,11 @@ impl View for Pinned<'_> {
     fn count(&self, range: &KeyRange, at: i64) -> Option<u64> {
         self.store.index().count_quick(range, at)
     }
+    fn count_step(&self, range: &KeyRange, at: i64, from: Option<&[u8]>, budget: usize) -> Counted {
+        let counted = self.store.index().count_step(range, from, at, budget);
+        self.add_work(counted.cost);
+        counted
+    }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
         let value = self.store.value(version, self.reading.paging())?;
         self.add_work(VALUE_COST_FACTOR + value.len() / BYTES_PER_KEY);
@@ -197,6 +204,11 @@ impl View for WriteBatch<'_> {
         } else {
             self.index.scan(count).inspect(|keys| self.count_visited(*keys))
         }
+    }
+    fn count_step(&self, range: &KeyRange, at: i64, from: Option<&[u8]>, budget: usize) -> Counted {
+        let counted = self.index.scan(|index| index.count_step(range, from, at, budget));
+        self.count_visited(counted.cost as u64);
+        counted
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
         self.value(version)

@@ -143,6 +143,8 @@ pub(crate) struct Selection {
     pub revision: i64,
     /// The last key that was visited, where there is more to visit.
     after: Option<Vec<u8>>,
+    /// The key at which the next step of the count starts.
+    count_from: Option<Vec<u8>>,
     /// The expected number of keys in the range, used only to preallocate memory. 0 if unknown.
     room: usize,
     /// The number of visited keys that have passed the request's revision filters.
@@ -200,6 +202,7 @@ impl Selection {
             phase: Phase::Find,
             revision: view.revision(),
             after: None,
+            count_from: None,
             room: 0,
             passed: 0,
             runs: Vec::new(),
@@ -342,7 +345,6 @@ impl Selection {
     }
 
     fn begin_count(&mut self, view: &impl View, query: Query<'_>) -> Phase {
-        self.after = None;
         let count = view.count(query.range, query.at);
         self.count = count.unwrap_or(0);
         if count.is_some() { self.counted(query) } else { Phase::Count }
@@ -350,16 +352,10 @@ impl Selection {
 
     fn count(&mut self, view: &impl View, query: Query<'_>) -> Phase {
         let Query { range, at, .. } = query;
-        let count = &mut self.count;
-        let walked = view.visit(range, at, self.after.as_deref(), query.step, &mut |_, _| {
-            *count += 1;
-            ControlFlow::Continue(())
-        });
-        if let Walked::More(key) = walked {
-            self.after = Some(key);
-            return Phase::Count;
-        }
-        self.counted(query)
+        let counted = view.count_step(range, at, self.count_from.as_deref(), query.step);
+        self.count += counted.keys;
+        self.count_from = counted.next;
+        if self.count_from.is_some() { Phase::Count } else { self.counted(query) }
     }
 
     /// The next phase after collecting and counting. A single run is merged at once.

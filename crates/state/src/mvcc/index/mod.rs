@@ -30,7 +30,7 @@ pub use build::Builder;
 pub use changes::{Listed, RangeChanges};
 pub use groups::{Group, Groups};
 pub use prefetch::PREFETCHED;
-pub use types::{Change, Compaction, Longest, NewVersion, Put, Restored, Version, Walked};
+pub use types::{Change, Compaction, Counted, Longest, NewVersion, Put, Restored, Version, Walked};
 pub use usage::Usage;
 
 use super::Revision;

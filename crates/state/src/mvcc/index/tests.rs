@@ -1,5 +1,7 @@
 //! The index compared with the plain map in `model`, through random operations on few and many keys.
 
+mod counts;
+
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
@@ -171,6 +173,7 @@ impl Pair {
             assert_eq!(walked, expected, "{range:?} at {at}");
         }
         assert_eq!(self.index.count(&range, at), expected.len() as u64, "{range:?} at {at}");
+        assert_eq!(counts::count(&self.index, &range, at, 10).0, expected.len() as u64);
         if let Some(count) = self.index.count_quick(&range, at) {
             assert_eq!(count, expected.len() as u64, "{range:?} at {at}");
         }

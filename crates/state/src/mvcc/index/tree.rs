@@ -4,12 +4,15 @@
 //! separator is the shortest text that is above everything to its left and not above the smallest key to its
 //! right.
 
+mod count;
+
 use etch_disk::fs::prefetch;
 
 use super::arena::{Arena, NONE};
 use super::keys::{KEY_STEP, Keys, grow, shared};
 use super::record::{Histories, Record};
 use super::usage::{Sums, Usage};
+use count::Subtotals;
 
 /// The most keys of a leaf, and the most children of an inner node.
 const ENTRIES_MAX: usize = 64;
@@ -42,6 +45,7 @@ struct Inner {
     children: Vec<u32>,
     /// The space used below each child.
     sums: Sums,
+    subtotals: Subtotals,
 }
 
 /// The in-memory B+tree that maps keys to their records.
@@ -108,9 +112,9 @@ impl Inner {
         let keys = self.keys.split_off(at);
         let separator = self.keys.key(at - 1);
         self.keys.remove(at - 1);
-        let right =
-            Self { keys, children: self.children.split_off(at), sums: self.sums.split_off(at) };
-        (separator, right)
+        self.subtotals = Subtotals::default();
+        let children = self.children.split_off(at);
+        (separator, Self { keys, children, sums: self.sums.split_off(at), ..Self::default() })
     }
 }
 
@@ -303,7 +307,8 @@ impl Tree {
         keys.insert(0, &key);
         sums.insert(0, self.total - taken);
         sums.insert(1, taken);
-        self.root = self.inners.add(Inner { keys, children: vec![self.root, right], sums });
+        let children = vec![self.root, right];
+        self.root = self.inners.add(Inner { keys, children, sums, ..Inner::default() });
         self.height += 1;
         assert!(self.height < LEVELS, "a tree of {LEVELS} levels is larger than memory");
     }
@@ -393,6 +398,7 @@ impl Tree {
         inner.keys.append(&taken.keys);
         inner.children.extend_from_slice(&taken.children);
         inner.sums.append(taken.sums);
+        inner.subtotals = Subtotals::default();
         let entries = inner.children.len();
         if !is_full(entries, &inner.keys) {
             return self.remove_child(path, level - 1, i);

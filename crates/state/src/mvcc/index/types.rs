@@ -88,6 +88,17 @@ pub enum Walked {
     More(Vec<u8>),
 }
 
+/// The result of one step of a count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Counted {
+    /// The number of live keys that the step has counted.
+    pub keys: u64,
+    /// The number of keys and nodes that the step has visited.
+    pub cost: usize,
+    /// The key at which the next step starts, or `None` if the count is complete.
+    pub next: Option<Vec<u8>>,
+}
+
 /// The progress of an index compaction. Create it with [`Compaction::new`], and call
 /// `Index::compact_step` until that returns true. Only one compaction may run at a time. An
 /// unfinished compaction may be dropped, because a later one to a higher revision does its work.

@@ -9,7 +9,7 @@ use super::Index;
 use super::range::{End, Span};
 use super::record::Record;
 use super::tree::Leaf;
-use super::types::{Version, Walked};
+use super::types::{Counted, Version, Walked};
 use crate::mvcc::Revision;
 
 /// Scanning this number of entries of the log of key creations and deletions costs about as much as walking one key.
@@ -58,16 +58,33 @@ impl Index {
         if short && let Some(is_created) = self.log.net_created_after(at, &span) {
             return less(now, is_created);
         }
-        let mut count = 0;
-        self.pass(&span, None, usize::MAX, |_, _, record| {
-            count += u64::from(record.at(at, &self.histories).is_some());
-            ControlFlow::Continue(())
-        });
-        count
+        self.count_step(range, None, at, usize::MAX).keys
+    }
+
+    /// One step of the walk that counts a range, from the key `from` if there is one. The step can exceed `budget` by
+    /// the keys below one of the lowest inner nodes.
+    pub fn count_step(
+        &self,
+        range: &KeyRange,
+        from: Option<&[u8]>,
+        at: i64,
+        budget: usize,
+    ) -> Counted {
+        let mut span = Span::of(range);
+        span.start = from.unwrap_or(span.start);
+        let complete = |keys| Counted { keys, cost: 1, next: None };
+        let end = match span.end {
+            End::Single => return complete(self.get(span.start, at).is_some().into()),
+            // The latest revision can still get changes, so the tree must not keep subtotals for that revision.
+            _ if at >= self.last => return complete(self.live_in(&span)),
+            End::Before(end) => Some(end),
+            End::Never => None,
+        };
+        self.tree.count_at((span.start, end), at, budget, &self.histories)
     }
 
     /// Like [`count`](Self::count), but returns `None` if the range would have to be walked. The
-    /// caller may then walk it in steps.
+    /// caller may then use [`count_step`](Self::count_step).
     pub fn count_quick(&self, range: &KeyRange, at: i64) -> Option<u64> {
         let span = Span::of(range);
         if matches!(span.end, End::Single) {

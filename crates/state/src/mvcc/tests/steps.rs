@@ -80,6 +80,9 @@ fn old_keys_are_counted_in_steps() {
     fill(&mut world, 0..2500, b"first");
     fill(&mut world, 10_000..80_000, b"later");
     let count = RangeRequest { revision: 2501, count_only: true, ..all() };
-    let (steps, response) = steps(&mut world, &count);
-    assert_eq!((steps, response.count), (73, 2500));
+    // The second count uses the subtotals of the first count.
+    for expected in [19, 2] {
+        let (steps, response) = steps(&mut world, &count);
+        assert_eq!((steps, response.count), (expected, 2500));
+    }
 }
