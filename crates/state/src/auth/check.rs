@@ -1,6 +1,8 @@
 //! The permissions that each request needs. The same checks run before a read, before a watch, and
 //! when an entry is applied.
 
+use std::collections::BTreeSet;
+
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
@@ -10,6 +12,9 @@ use etch_mutant::mutant;
 use super::view::Access::{Read, Write};
 use super::{View, Who};
 use crate::lease::Lessor;
+
+/// Checks the permission to attach a key to a lease.
+type CheckLease<'a> = &'a mut dyn FnMut(i64) -> Result<(), Error>;
 
 impl View {
     /// Checks the permission to read a range.
@@ -38,8 +43,19 @@ impl View {
         lessor: &Lessor,
         request: &PutRequest,
     ) -> Result<(), Error> {
+        self.check_put_with(who, request, &mut |lease| self.check_lease_writes(who, lessor, lease))
+    }
+
+    fn check_put_with(
+        &self,
+        who: Who<'_>,
+        request: &PutRequest,
+        check_lease: CheckLease<'_>,
+    ) -> Result<(), Error> {
         self.check(who, Write, &request.key, b"")?;
-        self.check_lease_writes(who, lessor, request.lease)?;
+        if request.lease != 0 {
+            check_lease(request.lease)?;
+        }
         if request.prev_kv {
             self.check(who, Read, &request.key, b"")?;
         }
@@ -65,26 +81,45 @@ impl View {
         if !self.is_enabled() {
             return Ok(());
         }
+        // The check of a lease visits all its keys, so each lease is checked only once.
+        let mut checked = BTreeSet::new();
+        self.check_txn_with(who, request, &mut |lease| match checked.insert(lease) {
+            true => self.check_lease_writes(who, lessor, lease),
+            false => Ok(()),
+        })
+    }
+
+    fn check_txn_with(
+        &self,
+        who: Who<'_>,
+        request: &TxnRequest,
+        check_lease: CheckLease<'_>,
+    ) -> Result<(), Error> {
         for compare in &request.compare {
             self.check(who, Read, &compare.key, &compare.range_end)?;
         }
         for op in request.success.iter().chain(&request.failure) {
-            self.check_op(who, lessor, op)?;
+            self.check_op(who, op, check_lease)?;
         }
         Ok(())
     }
 
-    fn check_op(&self, who: Who<'_>, lessor: &Lessor, op: &RequestOp) -> Result<(), Error> {
+    fn check_op(
+        &self,
+        who: Who<'_>,
+        op: &RequestOp,
+        check_lease: CheckLease<'_>,
+    ) -> Result<(), Error> {
         match &op.request {
             Some(Request::RequestRange(range)) => self.check_range(who, range),
             Some(Request::RequestPut(put)) => {
                 mutant!(TxnPutUnchecked, return self.check(who, Write, &put.key, b""));
-                self.check_put(who, lessor, put)
+                self.check_put_with(who, put, check_lease)
             }
             Some(Request::RequestDeleteRange(delete)) => self.check_delete(who, delete),
             Some(Request::RequestTxn(txn)) => {
                 mutant!(NestedTxnUnchecked, return Ok(()));
-                self.check_txn(who, lessor, txn)
+                self.check_txn_with(who, txn, check_lease)
             }
             None => Ok(()),
         }
@@ -122,6 +157,8 @@ impl View {
             return Ok(());
         }
         let keys = lessor.keys(lease).unwrap_or_default();
+        #[cfg(test)]
+        super::tests::CHECKED_LEASE_KEYS.with(|count| count.set(count.get() + keys.len()));
         keys.iter().try_for_each(|key| self.check(who, access, key, b""))
     }
 }

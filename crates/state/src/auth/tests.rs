@@ -1,6 +1,7 @@
 //! Entries about users and roles: what they change, who may request them, and that replay and snapshots give
 //! the same result.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,6 +18,11 @@ use prost::Message;
 use super::*;
 use crate::watch::{Doorbell, StreamConfig, StreamState, Wake};
 use crate::{Reply, State, StateConfig};
+
+thread_local! {
+    /// How many keys of leases this thread has listed for permission checks.
+    pub(super) static CHECKED_LEASE_KEYS: Cell<usize> = const { Cell::new(0) };
+}
 
 /// A member's state, fed with entries.
 struct World {
@@ -547,6 +553,26 @@ fn the_checks_for_the_keys_of_a_lease_count_as_work() {
         let entries = (world.state.index() + 1..).take(10).map(|index| (index, 2, &data));
         world.state.apply_awaited(entries, &(..), 100_000, &mut done);
         assert_eq!(done.len(), applied, "{username}");
+    }
+}
+
+#[test]
+fn a_transaction_checks_each_of_its_leases_once() {
+    let mut world = World::enabled();
+    world.user_with("app", &[(Type::Write, "k", "l")]);
+    for (lease, key) in [(7, "k"), (8, "secret")] {
+        world.by("root", K::LeaseGrant, &pb::LeaseGrantRequest { id: lease, ttl: 60 }).unwrap();
+        world.by("root", K::Put, &pb::PutRequest { lease, ..put(key) }).unwrap();
+    }
+    for (last_lease, expected) in [(8, (true, 2)), (7, (false, 1))] {
+        let success = [("k1", 7), ("k2", 7), ("k3", last_lease)].map(|(key, lease)| {
+            let nested = txn(Request::RequestPut(pb::PutRequest { lease, ..put(key) }));
+            pb::RequestOp { request: Some(Request::RequestTxn(nested)) }
+        });
+        let request = pb::TxnRequest { success: success.into(), ..Default::default() };
+        CHECKED_LEASE_KEYS.set(0);
+        let result = world.by("app", K::Txn, &request);
+        assert_eq!((denied(&result), CHECKED_LEASE_KEYS.get()), expected);
     }
 }
 
