@@ -97,13 +97,10 @@ impl Rings {
     }
 }
 
-/// Computes the digest after each applied entry. Users and members change rarely, and are rehashed
+/// Computes the digest after each applied entry. Members change rarely, and are rehashed
 /// only when they do.
 #[derive(Default)]
 pub(crate) struct Recorder {
-    /// The auth revision and whether authentication was enabled, at the time when the hash `users` was computed.
-    users_at: Option<(u64, bool)>,
-    users: u64,
     members: u64,
     unpublished: Vec<Digest>,
 }
@@ -128,12 +125,8 @@ impl Recorder {
         auth: &View,
         tables: &Tables,
     ) {
-        let users_at = Some((auth.revision(), auth.is_enabled()));
-        if self.users_at != users_at {
-            (self.users_at, self.users) = (users_at, auth.digest());
-        }
         let leases = tables.lessor.digest();
-        let users = self.users;
+        let users = auth.digest();
         let members = self.members;
         self.unpublished.push(Digest { index, revision, keys, leases, users, members });
     }

@@ -183,10 +183,10 @@ impl Admins {
     pub fn of(member: &Member) -> Self {
         let view = member.auth.view();
         let admin = |name: &str| {
-            let user = view.user(name).filter(|user| user.has_role(ROOT))?;
+            let user = view.user(name)?;
             Some((name.to_owned(), user.password_hash().to_vec()))
         };
-        Self(view.is_enabled().then(|| view.user_names().filter_map(admin).collect()))
+        Self(view.is_enabled().then(|| view.users_with(ROOT).filter_map(admin).collect()))
     }
 }
 

@@ -120,7 +120,7 @@ impl Applying<'_> {
         // Old tokens are invalidated before the new view is published.
         auth.tokens.switch(self.auth.is_enabled());
         if let Some(user) = ended_user {
-            auth.tokens.drop_user(user);
+            auth.tokens.drop_users(|name| name == user);
         }
         auth.publish(Arc::clone(&self.auth));
         Ok(())

@@ -2,7 +2,6 @@
 //! no effect. The caller's permission is checked in `apply`, not here.
 
 use std::io;
-use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -95,8 +94,8 @@ impl Editor<'_> {
         if self.view.enabled && request.name == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        self.view.users.remove(&*request.name).ok_or(Error::UserNotFound)?;
-        self.batch.delete(Bucket::AuthUsers, request.name.as_bytes());
+        self.view.user(&request.name).ok_or(Error::UserNotFound)?;
+        self.view.delete_user(&request.name, self.batch);
         self.count();
         Ok(true)
     }
@@ -172,14 +171,8 @@ impl Editor<'_> {
         if self.view.enabled && request.role == ROOT {
             return Err(Error::InvalidAuthMgmt);
         }
-        self.view.roles.remove(&*request.role).ok_or(Error::RoleNotFound)?;
-        self.batch.delete(Bucket::AuthRoles, request.role.as_bytes());
-        let users: Vec<_> = self.view.users.values().map(Arc::clone).collect();
-        for user in users.iter().filter(|user| user.has_role(&request.role)) {
-            let mut row = user.row.clone();
-            lose(&mut row.roles, &request.role);
-            self.view.set_user(row, self.batch);
-        }
+        self.view.roles.get(&*request.role).ok_or(Error::RoleNotFound)?;
+        self.view.delete_role(&request.role, self.batch);
         self.count();
         Ok(true)
     }
@@ -219,7 +212,7 @@ impl Editor<'_> {
     }
 
     fn role(&self, name: &str) -> Result<Role, Error> {
-        self.view.roles.get(name).map(|role| Role::clone(role)).ok_or(Error::RoleNotFound)
+        self.view.roles.get(name).cloned().ok_or(Error::RoleNotFound)
     }
 
     fn set_role(&mut self, row: Role) -> Changed {

@@ -88,13 +88,9 @@ impl Auth {
             mutant!(StalePermissions, view.keep_permissions(&before));
         }
         self.tokens.switch(view.is_enabled());
-        for (name, user) in &before.users {
-            let same =
-                view.user(name).is_some_and(|now| now.password_hash() == user.password_hash());
-            if !same {
-                self.tokens.drop_user(name);
-            }
-        }
+        self.tokens.drop_users(|name| {
+            view.user(name).map(User::password_hash) != before.user(name).map(User::password_hash)
+        });
         self.publish(Arc::new(view));
     }
 

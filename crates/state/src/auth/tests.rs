@@ -1,6 +1,8 @@
 //! Entries about users and roles: what they change, who may request them, and that replay and snapshots give
 //! the same result.
 
+mod growth;
+
 use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;

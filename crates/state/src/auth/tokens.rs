@@ -155,9 +155,9 @@ impl SimpleTokens {
         text
     }
 
-    /// Invalidates a user's tokens.
-    pub(super) fn drop_user(&self, user: &str) {
-        self.write(|table| table.by_index.retain(|_, token| &*token.user != user));
+    /// Invalidates the tokens of the users for whose name `is_dropped` returns true.
+    pub(super) fn drop_users(&self, is_dropped: impl Fn(&str) -> bool) {
+        self.write(|table| table.by_index.retain(|_, token| !is_dropped(&token.user)));
     }
 
     /// Enables or disables simple tokens. If this changes the setting, all existing tokens become invalid.
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn a_token_that_a_thread_has_cached_is_revoked_by_another_thread() {
         let revocations: [fn(&SimpleTokens); 2] =
-            [|tokens| tokens.drop_user("ann"), |tokens| tokens.switch(false)];
+            [|tokens| tokens.drop_users(|name| name == "ann"), |tokens| tokens.switch(false)];
         for revoke in revocations {
             let (tokens, token) = with_one();
             assert!(tokens.user(&token, 5).is_some());
@@ -249,7 +249,7 @@ mod tests {
     fn a_changed_user_and_a_switch_end_tokens() {
         let (tokens, token) = with_one();
         let other = tokens.assign("ponmlkjihgfedcba", 14, "bob");
-        tokens.drop_user("ann");
+        tokens.drop_users(|name| name == "ann");
         assert!(tokens.user(&token, 5).is_none() && tokens.user(&other, 5).is_some());
         tokens.switch(true);
         assert!(tokens.user(&other, 5).is_some());

@@ -1,10 +1,10 @@
 //! Users, roles and permissions at one revision, as an immutable value, and the permissions of a
 //! caller.
 //!
-//! Each change makes a new view. Tens of thousands of users with many changes a second would need
-//! persistent maps.
+//! Each change makes a new view. The maps are persistent, so the new view shares all unchanged users and roles with the
+//! previous view.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use etch_api::pb::authpb::permission::Type;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use etch_mutant::mutant;
 use prost::Message;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::ranges::Ranges;
 use super::{ROOT, Who};
@@ -89,18 +90,36 @@ impl User {
 }
 
 /// The auth store at one revision.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct View {
     pub(super) enabled: bool,
     pub(super) revision: u64,
-    pub(super) users: BTreeMap<Box<str>, Arc<User>>,
-    pub(super) roles: BTreeMap<Box<str>, Arc<authpb::Role>>,
+    /// Only `replace_user` may change the rows.
+    pub(super) users: ByName<User>,
+    /// Only `replace_role` may change the rows.
+    pub(super) roles: ByName<authpb::Role>,
+    /// The names of each role's users. A user can have the role `root` without an entry in `roles`.
+    users_by_role: ByName<RedBlackTreeSetSync<Arc<str>>>,
+    /// The sum of the row hashes of `users` and `roles`.
+    rows_hash: u64,
 }
 
-fn name(key: &[u8], what: &str) -> io::Result<Box<str>> {
-    let name =
-        std::str::from_utf8(key).map_err(|_| damaged(format!("a {what}'s name is no text")))?;
-    Ok(name.into())
+type ByName<T> = RedBlackTreeMapSync<Arc<str>, T>;
+
+/// Omits the shape of the trees, which depends on the order of the changes.
+impl fmt::Debug for View {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("View")
+            .field("enabled", &self.enabled)
+            .field("revision", &self.revision)
+            .field("users", &Vec::from_iter(&self.users))
+            .field("roles", &Vec::from_iter(&self.roles))
+            .finish_non_exhaustive()
+    }
+}
+
+fn name<'k>(key: &'k [u8], what: &str) -> io::Result<&'k str> {
+    std::str::from_utf8(key).map_err(|_| damaged(format!("a {what}'s name is no text")))
 }
 
 /// Whether authentication is enabled in a database file.
@@ -127,17 +146,16 @@ impl View {
         while let Some((key, value)) = rows.next()? {
             let row =
                 authpb::Role::decode(value).map_err(|e| damaged(format!("a role's row: {e}")))?;
-            view.roles.insert(name(key, "role")?, Arc::new(row));
+            view.replace_role(name(key, "role")?, Some(row));
         }
         let mut rows = snapshot.cursor(Bucket::AuthUsers)?;
         while let Some((key, value)) = rows.next()? {
             let row =
                 authpb::User::decode(value).map_err(|e| damaged(format!("a user's row: {e}")))?;
-            let user =
-                User { row, granted: Permissions::default(), password_revision: view.revision };
-            view.users.insert(name(key, "user")?, Arc::new(user));
+            let granted = granted(&row.roles, &view.roles);
+            let user = User { row, granted, password_revision: view.revision };
+            view.replace_user(name(key, "user")?, Some(user));
         }
-        view.merge_permissions();
         Ok(view)
     }
 
@@ -147,41 +165,35 @@ impl View {
     /// counts only while authentication is enabled.
     pub(crate) fn digest(&self) -> u64 {
         mutant!(DigestWithoutUsers, return 0);
-        self.digest_rows().into_iter().map(|(_, hash)| hash).fold(0, u64::wrapping_add)
+        self.rows_hash.wrapping_add(self.revision_hash().unwrap_or(0))
+    }
+
+    fn revision_hash(&self) -> Option<u64> {
+        self.enabled.then(|| hash_row(&[], &[self.revision]))
     }
 
     /// The rows whose sum is [`View::digest`].
     pub(crate) fn digest_rows(&self) -> Vec<(RowName, u64)> {
-        let sum = |hashes: BTreeSet<u64>| hashes.into_iter().fold(0, u64::wrapping_add);
-        let revision = (RowName::AuthRevision, hash_row(&[], &[self.revision]));
-        let mut rows = Vec::from_iter(self.enabled.then_some(revision));
+        let mut rows =
+            Vec::from_iter(self.revision_hash().map(|hash| (RowName::AuthRevision, hash)));
         for (name, user) in &self.users {
-            let exists = hash_row(&[b"user", name.as_bytes()], &[user.has_no_password().into()]);
-            let grant =
-                |role: &String| hash_row(&[b"grant", name.as_bytes(), role.as_bytes()], &[]);
-            let grants = user.roles().iter().map(grant).collect();
+            let [exists, roles] = user_hashes(name, user);
             rows.push((RowName::User(name.to_string()), exists));
-            rows.push((RowName::RolesOf(name.to_string()), sum(grants)));
+            rows.push((RowName::RolesOf(name.to_string()), roles));
         }
         for (name, role) in &self.roles {
-            let permission = |p: &authpb::Permission| {
-                hash_row(&[name.as_bytes(), &p.key, &p.range_end], &[p.perm_type as u64])
-            };
-            let permissions = role.key_permission.iter().map(permission).collect();
-            rows.push((
-                RowName::Role(name.to_string()),
-                hash_row(&[b"role", name.as_bytes()], &[]),
-            ));
-            rows.push((RowName::PermissionsOf(name.to_string()), sum(permissions)));
+            let [exists, permissions] = role_hashes(name, role);
+            rows.push((RowName::Role(name.to_string()), exists));
+            rows.push((RowName::PermissionsOf(name.to_string()), permissions));
         }
         rows
     }
 
     /// An injected bug for mutation tests: keeps the old permissions instead of those in the file.
     pub(super) fn keep_permissions(&mut self, before: &View) {
-        for (name, user) in &mut self.users {
-            let old = before.users.get(name).map(|old| old.granted.clone());
-            Arc::make_mut(user).granted = old.unwrap_or_default();
+        for (name, user) in &self.users.clone() {
+            let granted = before.user(name).map(|old| old.granted.clone()).unwrap_or_default();
+            self.replace_user(name, Some(User { granted, ..user.clone() }));
         }
     }
 
@@ -201,18 +213,41 @@ impl View {
         batch.put(Bucket::Auth, REVISION, bytes);
     }
 
-    /// Recomputes each user's permissions from its roles.
-    pub(super) fn merge_permissions(&mut self) {
-        let Self { users, roles, .. } = self;
-        for user in users.values_mut() {
-            let granted = granted(&user.row.roles, roles);
-            Arc::make_mut(user).granted = granted;
+    /// Adds, replaces or removes a user in memory, and updates the digest and the users of each role.
+    fn replace_user(&mut self, name: &str, new: Option<User>) {
+        let name = Arc::<str>::from(name);
+        let versions = [self.users.get(&name), new.as_ref()];
+        let [old_hash, new_hash] =
+            versions.map(|user| user.map_or(0, |user| sum(user_hashes(&name, user))));
+        self.rows_hash = self.rows_hash.wrapping_sub(old_hash).wrapping_add(new_hash);
+        let [old_roles, new_roles] =
+            versions.map(|user| user.into_iter().flat_map(User::roles).collect::<BTreeSet<_>>());
+        for role in old_roles.symmetric_difference(&new_roles) {
+            let users = self.users_by_role.get(role.as_str()).cloned().unwrap_or_default();
+            let users = match new_roles.contains(role) {
+                true => users.insert(Arc::clone(&name)),
+                false => users.remove(&name),
+            };
+            replace(
+                &mut self.users_by_role,
+                role.as_str().into(),
+                (!users.is_empty()).then_some(users),
+            );
         }
+        replace(&mut self.users, name, new);
+    }
+
+    /// Adds, replaces or removes a role in memory, and updates the digest.
+    fn replace_role(&mut self, name: &str, new: Option<authpb::Role>) {
+        let [old_hash, new_hash] = [self.roles.get(name), new.as_ref()]
+            .map(|role| role.map_or(0, |role| sum(role_hashes(name, role))));
+        self.rows_hash = self.rows_hash.wrapping_sub(old_hash).wrapping_add(new_hash);
+        replace(&mut self.roles, name.into(), new);
     }
 
     /// Stores a user and computes its permissions. The caller increments the revision afterwards.
     pub(super) fn set_user(&mut self, row: authpb::User, batch: &mut Batch) {
-        let name = String::from_utf8_lossy(&row.name).into_owned().into_boxed_str();
+        let name = String::from_utf8_lossy(&row.name).into_owned();
         let value = Bytes::from(row.encode_to_vec());
         batch.put(Bucket::AuthUsers, row.name.clone(), value);
         let granted = granted(&row.roles, &self.roles);
@@ -220,18 +255,34 @@ impl View {
             Some(old) if old.row.password == row.password => old.password_revision,
             _ => self.revision + 1,
         };
-        self.users.insert(name, Arc::new(User { row, granted, password_revision }));
+        self.replace_user(&name, Some(User { row, granted, password_revision }));
+    }
+
+    /// Deletes a user.
+    pub(super) fn delete_user(&mut self, name: &str, batch: &mut Batch) {
+        batch.delete(Bucket::AuthUsers, name.as_bytes());
+        self.replace_user(name, None);
     }
 
     /// Stores a role, and updates the permissions of all its users.
     pub(super) fn set_role(&mut self, row: authpb::Role, batch: &mut Batch) {
-        let name = String::from_utf8_lossy(&row.name).into_owned().into_boxed_str();
+        let role = String::from_utf8_lossy(&row.name).into_owned();
         batch.put(Bucket::AuthRoles, row.name.clone(), Bytes::from(row.encode_to_vec()));
-        self.roles.insert(name.clone(), Arc::new(row));
-        let Self { users, roles, .. } = self;
-        for user in users.values_mut().filter(|user| user.has_role(&name)) {
-            let granted = granted(&user.row.roles, roles);
-            Arc::make_mut(user).granted = granted;
+        self.replace_role(&role, Some(row));
+        for name in self.users_by_role.get(role.as_str()).into_iter().flatten() {
+            let user = self.users.get_mut(name).expect("the users of a role exist");
+            user.granted = granted(&user.row.roles, &self.roles);
+        }
+    }
+
+    /// Deletes a role, and takes the role from all its users.
+    pub(super) fn delete_role(&mut self, role: &str, batch: &mut Batch) {
+        batch.delete(Bucket::AuthRoles, role.as_bytes());
+        self.replace_role(role, None);
+        let rows: Vec<_> = self.users_with(role).map(|name| self.users[name].row.clone()).collect();
+        for mut row in rows {
+            row.roles.retain(|other| other != role);
+            self.set_user(row, batch);
         }
     }
 
@@ -247,12 +298,17 @@ impl View {
 
     /// Looks up a user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
-        self.users.get(name).map(|user| &**user)
+        self.users.get(name)
     }
 
     /// All users' names, in order.
     pub fn user_names(&self) -> impl Iterator<Item = &str> {
         self.users.keys().map(|name| &**name)
+    }
+
+    /// The names of the users that have this role, in order.
+    pub fn users_with(&self, role: &str) -> impl Iterator<Item = &str> {
+        self.users_by_role.get(role).into_iter().flatten().map(|name| &**name)
     }
 
     /// All roles' names, in order.
@@ -306,7 +362,37 @@ impl View {
     }
 }
 
-fn granted(names: &[String], roles: &BTreeMap<Box<str>, Arc<authpb::Role>>) -> Permissions {
+/// Sets the value of a name, or removes the name if `value` is `None`.
+fn replace<T>(map: &mut ByName<T>, name: Arc<str>, value: Option<T>) {
+    if let Some(value) = value {
+        map.insert_mut(name, value);
+    } else {
+        map.remove_mut(&name);
+    }
+}
+
+fn sum(hashes: impl IntoIterator<Item = u64>) -> u64 {
+    hashes.into_iter().fold(0, u64::wrapping_add)
+}
+
+/// The hashes of the rows [`RowName::User`] and [`RowName::RolesOf`].
+fn user_hashes(name: &str, user: &User) -> [u64; 2] {
+    let exists = hash_row(&[b"user", name.as_bytes()], &[user.has_no_password().into()]);
+    let grant = |role: &String| hash_row(&[b"grant", name.as_bytes(), role.as_bytes()], &[]);
+    let grants: BTreeSet<_> = user.roles().iter().map(grant).collect();
+    [exists, sum(grants)]
+}
+
+/// The hashes of the rows [`RowName::Role`] and [`RowName::PermissionsOf`].
+fn role_hashes(name: &str, role: &authpb::Role) -> [u64; 2] {
+    let permission = |p: &authpb::Permission| {
+        hash_row(&[name.as_bytes(), &p.key, &p.range_end], &[p.perm_type as u64])
+    };
+    let permissions: BTreeSet<_> = role.key_permission.iter().map(permission).collect();
+    [hash_row(&[b"role", name.as_bytes()], &[]), sum(permissions)]
+}
+
+fn granted(names: &[String], roles: &ByName<authpb::Role>) -> Permissions {
     let permissions: Vec<&authpb::Permission> = names
         .iter()
         .filter_map(|name| roles.get(&**name))
