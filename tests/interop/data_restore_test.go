@@ -117,6 +117,25 @@ func TestRestoredFromDifferentData(t *testing.T) {
 	}
 }
 
+// TestDamageBeforeTheFirstComparison: members that all began empty do not take later damage for a failed restore,
+// which would stop all writes. The third member starts after the damage, so it cannot have compared earlier.
+func TestDamageBeforeTheFirstComparison(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, []string{"etch", "etch", "etch"})
+	damaged := c.members[1]
+	c.members[0].Launch(t)
+	damaged.Start(t)
+	ok[*clientv3.PutResponse](t)(newClient(t, damaged).Put(t.Context(), "account", "honest"))
+	damaged.Stop(t, syscall.SIGTERM)
+	falsify(t, damaged, "honest", "forged")
+	c.members[2].Start(t)
+	damaged.Launch(t)
+	c.compared(t)
+	c.finds(t, 1, "(keys)", true)
+	client := newClient(t, c.members[0])
+	retried(t, "a put", func() (*clientv3.PutResponse, error) { return client.Put(timeout(), "a", "1") })
+}
+
 // TestRestoredFromTheSameData: no alarm under writes and compactions, with a member that is behind; and no second
 // comparison after a restart.
 func TestRestoredFromTheSameData(t *testing.T) {

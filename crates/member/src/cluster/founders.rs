@@ -26,6 +26,17 @@ use crate::Member;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum backoff after an inconclusive comparison. Each comparison reads both databases.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+/// The first line of the file if this member began without keys.
+const BEGAN_EMPTY: &str = "empty\n";
+
+/// The content of the file `uncompared`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Uncompared {
+    /// Whether this member had no keys when the cluster was created.
+    pub began_empty: bool,
+    /// The members that are still to be compared.
+    pub members: Vec<u64>,
+}
 
 /// The path of the file that lists the ids of the members that are still to be compared, one on
 /// each line. There is no file once all were equal.
@@ -40,9 +51,9 @@ pub(super) fn is_pending(member: &Member) -> bool {
 
 /// Durably records the members that are still to be compared, so that a restart does not skip them.
 /// After a crash the file has either its old or its new content.
-pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, members: &[u64]) -> io::Result<()> {
+pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, list: &Uncompared) -> io::Result<()> {
     let path = file(snap_dir);
-    if members.is_empty() {
+    if list.members.is_empty() {
         // No sync is needed: a file that reappears after a crash only costs one more comparison.
         return disk.remove(&path);
     }
@@ -50,7 +61,8 @@ pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, members: &[u64]) -> io:
     if disk.exists(&unfinished) {
         disk.remove(&unfinished)?;
     }
-    let text: String = members.iter().map(|id| format!("{id:x}\n")).collect();
+    let mut text = String::from(if list.began_empty { BEGAN_EMPTY } else { "" });
+    text.extend(list.members.iter().map(|id| format!("{id:x}\n")));
     let new = disk.open(&unfinished, Open::Create)?;
     new.write_at(text.as_bytes(), 0)?;
     new.sync()?;
@@ -60,14 +72,16 @@ pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, members: &[u64]) -> io:
 
 /// Returns the members that are still to be compared, or `None` if the file is unreadable, empty or
 /// cut off. Older releases did not sync the file.
-fn load_uncompared(disk: &dyn Disk, snap_dir: &Path) -> Option<Vec<u64>> {
+fn load_uncompared(disk: &dyn Disk, snap_dir: &Path) -> Option<Uncompared> {
     let path = file(snap_dir);
     if !disk.exists(&path) {
-        return Some(Vec::new());
+        return Some(Uncompared::default());
     }
     let bytes = read_all(disk.open(&path, Open::Read).ok()?.as_ref()).ok()?;
-    let lines = str::from_utf8(&bytes).ok()?.strip_suffix('\n')?.split('\n');
-    lines.map(|line| u64::from_str_radix(line, 16).ok()).collect()
+    let text = str::from_utf8(&bytes).ok()?;
+    let lines = text.trim_start_matches(BEGAN_EMPTY).strip_suffix('\n')?.split('\n');
+    let members = lines.map(|line| u64::from_str_radix(line, 16).ok()).collect::<Option<_>>()?;
+    Some(Uncompared { began_empty: text.starts_with(BEGAN_EMPTY), members })
 }
 
 /// A member that is still to be compared.
@@ -85,16 +99,16 @@ struct PendingComparison {
 /// they differ.
 pub async fn monitor(member: Arc<Member>, disk: Arc<dyn Disk>) {
     let start = member.store.revision();
-    let ids = match load_uncompared(disk.as_ref(), &member.snap_dir) {
-        Some(ids) => ids,
+    let (began_empty, ids) = match load_uncompared(disk.as_ref(), &member.snap_dir) {
+        Some(list) => (list.began_empty, list.members),
         None => {
             log_warn!(member.log, "cannot read which first members are still to be compared; comparing with all voters", "path" => file(&member.snap_dir).display().to_string());
             // The member table may be incomplete until the log is applied.
             member.lifecycle.until(|progress| progress.is_published).await;
             let (mut voters, _) = member.members().voters_and_learners();
             voters.retain(|id| *id != member.identity.member);
-            save(&member, &disk, voters.clone()).await;
-            voters
+            save(&member, &disk, Uncompared { began_empty: false, members: voters.clone() }).await;
+            (false, voters)
         }
     };
     let new = || PendingComparison {
@@ -105,7 +119,7 @@ pub async fn monitor(member: Arc<Member>, disk: Arc<dyn Disk>) {
     };
     let mut pending: BTreeMap<u64, PendingComparison> =
         ids.into_iter().map(|id| (id, new())).collect();
-    let mut comparer = Comparer { member: &member, start, hashed: None };
+    let mut comparer = Comparer { member: &member, began_empty, start, hashed: None };
     while pending.values().any(|one| !one.has_alarm) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let mut done = Vec::new();
@@ -118,17 +132,17 @@ pub async fn monitor(member: Arc<Member>, disk: Arc<dyn Disk>) {
         }
         if !done.is_empty() {
             pending.retain(|id, _| !done.contains(id));
-            save(&member, &disk, pending.keys().copied().collect()).await;
+            let members = pending.keys().copied().collect();
+            save(&member, &disk, Uncompared { began_empty, members }).await;
         }
     }
 }
 
 /// Runs [`save_uncompared`] on a blocking thread. After a failure the next start compares again.
-async fn save(member: &Member, disk: &Arc<dyn Disk>, members: Vec<u64>) {
+async fn save(member: &Member, disk: &Arc<dyn Disk>, list: Uncompared) {
     let disk = Arc::clone(disk);
     let dir = member.snap_dir.clone();
-    let saving =
-        tokio::task::spawn_blocking(move || save_uncompared(disk.as_ref(), &dir, &members));
+    let saving = tokio::task::spawn_blocking(move || save_uncompared(disk.as_ref(), &dir, &list));
     if let Ok(Err(error)) = saving.await {
         log_warn!(member.log, "failed to write file", "path" => file(&member.snap_dir).display().to_string(), "error" => error.to_string());
     }
@@ -136,15 +150,17 @@ async fn save(member: &Member, disk: &Arc<dyn Disk>, members: Vec<u64>) {
 
 struct Comparer<'a> {
     member: &'a Member,
+    began_empty: bool,
     /// Our revision at the start.
     start: i64,
-    /// Our last hash, which is reused for the next member if nothing was written meanwhile.
+    /// Our last hash, if the other member's was the same. It is reused for the next member if nothing
+    /// was written meanwhile.
     hashed: Option<HashKv>,
 }
 
 impl Comparer<'_> {
     /// Compares this member's keys with those of the member `id`, if it can be reached, and returns whether
-    /// they are equal. Raises the alarm CORRUPT if two comparisons in a row find a difference.
+    /// both began with the same keys. Raises the alarm CORRUPT if two comparisons in a row find a difference.
     async fn step(&mut self, id: u64, pending: &mut PendingComparison) -> bool {
         let member = self.member;
         let Some((urls, before)) = self.synchronize(id).await else { return false };
@@ -153,7 +169,10 @@ impl Comparer<'_> {
         let log = &member.log;
         match found {
             Some((DataMatch::Equal, _)) => {
-                log_info!(log, "compared keys with another first member; they are equal", "remote-peer-id" => peer, "revision" => before);
+                // The continuous comparison reports keys that have come to differ later.
+                if self.hashed.is_some() {
+                    log_info!(log, "compared keys with another first member; they are equal", "remote-peer-id" => peer, "revision" => before);
+                }
                 return true;
             }
             // An alarm stops all writes, so a single stale read on either side must not cause one.
@@ -204,7 +223,12 @@ impl Comparer<'_> {
             Err(_) => return None,
         };
         member.linearize().await.ok()?;
-        let revisions = Revisions { start: self.start, before, after: member.store.revision() };
+        let revisions = Revisions {
+            began_empty: self.began_empty,
+            start: self.start,
+            before,
+            after: member.store.revision(),
+        };
         let fits = |ours: &HashKv| {
             (ours.hash_revision, ours.compact_revision) == (before, theirs.compact_revision)
         };
@@ -214,7 +238,7 @@ impl Comparer<'_> {
             None => hash(&member.store, before).await?,
         };
         let found = compare_initial_data(revisions, &ours, &theirs);
-        self.hashed = (found == DataMatch::Equal).then_some(ours);
+        self.hashed = (found == DataMatch::Equal && ours.hash == theirs.hash).then_some(ours);
         Some((found, theirs.current_revision.to_string()))
     }
 }
@@ -238,17 +262,18 @@ mod tests {
     #[test]
     fn the_list_survives_a_power_loss() {
         let disk = disk();
-        for members in [&[0xa1, 0xb2][..], &[0xb2]] {
-            save_uncompared(&disk, Path::new(SNAP_DIR), members).unwrap();
+        for (began_empty, members) in [(true, vec![0xa1, 0xb2]), (false, vec![0xe2])] {
+            let list = Uncompared { began_empty, members };
+            save_uncompared(&disk, Path::new(SNAP_DIR), &list).unwrap();
             let after = disk.crash(Crash::LoseAll);
-            assert_eq!(load_uncompared(&after, Path::new(SNAP_DIR)).as_deref(), Some(members));
+            assert_eq!(load_uncompared(&after, Path::new(SNAP_DIR)), Some(list));
         }
     }
 
     #[test]
     fn a_torn_list_is_not_taken_for_an_empty_one() {
-        assert_eq!(load_uncompared(&disk(), Path::new(SNAP_DIR)), Some(Vec::new()));
-        for text in ["", "a1\nb", "\0\0\n"] {
+        assert_eq!(load_uncompared(&disk(), Path::new(SNAP_DIR)), Some(Uncompared::default()));
+        for text in ["", "empty\n", "a1\nb", "\0\0\n"] {
             let disk = disk();
             let torn = disk.open(&file(Path::new(SNAP_DIR)), Open::Create).unwrap();
             torn.write_at(text.as_bytes(), 0).unwrap();

@@ -90,8 +90,10 @@ impl<'a> Startup<'a> {
             check_alone(SoleFounder { identity: recovered.identity, is_empty: false })?;
         }
         if recovered.founders.len() > 1 {
-            let others: Vec<u64> =
-                recovered.founders.iter().copied().filter(|id| *id != us).collect();
+            let others = founders::Uncompared {
+                began_empty: recovered.member.state.store().revision() == 1,
+                members: recovered.founders.iter().copied().filter(|id| *id != us).collect(),
+            };
             // Record now which initial members' keys must be compared with ours. After the first election, a
             // restart could no longer tell that they are initial members.
             founders::save_uncompared(self.disk.as_ref(), &recovery.snap_dir, &others).map_err(
