@@ -1,6 +1,8 @@
 //! Limits the appends of raft-rs to each follower's [`SendWindow`]. raft-rs counts appends in
 //! flight but not their bytes, and answers every heartbeat response with one more append. So the
 //! window of raft-rs has a single slot, which is freed here while the `SendWindow` has room.
+//!
+//! The handling of the followers' responses also has the fixes of probing that raft-rs 0.7.0 lacks.
 
 use std::collections::BTreeMap;
 use std::mem::{self, size_of};
@@ -113,6 +115,10 @@ impl Raft {
             }
             MessageType::MsgAppendResponse if is_to_leader && !message.reject => {
                 self.end_probe(message.from, message.index);
+                self.end_snapshot_wait(message.from, message.index);
+            }
+            MessageType::MsgAppendResponse if is_to_leader && self.is_late_rejection(&message) => {
+                return;
             }
             _ => {}
         }
@@ -120,16 +126,17 @@ impl Raft {
     }
 
     /// Builds an append without entries, whose response shows whether the appends in flight were
-    /// lost. None if nothing is in flight, or if the follower needs a snapshot.
+    /// lost, or ends the probing of a follower that has all entries. None if neither is needed, or
+    /// if the follower needs a snapshot.
     fn empty_probe(&self, to: u64) -> Option<Message> {
         let raft = &self.node.raft;
         let progress = raft.prs().get(to)?;
-        let is_in_flight = match progress.state {
-            ProgressState::Probe => progress.paused,
+        let is_needed = match progress.state {
+            ProgressState::Probe => progress.paused || progress.matched == self.last_index(),
             ProgressState::Replicate => !self.flow.followers.get(&to)?.window.is_empty(),
             ProgressState::Snapshot => false,
         };
-        if !is_in_flight || progress.next_idx < raft.raft_log.first_index() {
+        if !is_needed || progress.next_idx < raft.raft_log.first_index() {
             return None;
         }
         let index = progress.next_idx - 1;
@@ -168,5 +175,23 @@ impl Raft {
             progress.become_replicate();
             self.with_flow(|node| node.raft.send_append(member));
         }
+    }
+
+    /// Lets the acknowledgement of `index` end a follower's wait for a snapshot, if the log has all
+    /// later entries. raft-rs by itself would wait for the snapshot's index.
+    fn end_snapshot_wait(&mut self, member: u64, index: u64) {
+        let compacted = self.log().compacted();
+        let Some(progress) = self.node.raft.mut_prs().get_mut(member) else { return };
+        if progress.state == ProgressState::Snapshot && index >= compacted {
+            progress.pending_snapshot = progress.pending_snapshot.min(index);
+        }
+    }
+
+    /// Whether a follower that is probed has meanwhile acknowledged the index that it rejects.
+    /// raft-rs would send the acknowledged entries again, or a snapshot if they are dropped.
+    fn is_late_rejection(&self, rejection: &Message) -> bool {
+        self.node.raft.prs().get(rejection.from).is_some_and(|progress| {
+            progress.state == ProgressState::Probe && rejection.index <= progress.matched
+        })
     }
 }

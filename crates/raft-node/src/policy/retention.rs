@@ -94,6 +94,11 @@ impl Retention {
         self.catching_up.retain(|id, member| {
             let is_in_time = member.deadline_ms.is_none_or(|deadline| deadline > now_ms);
             if let Some(replica) = replica(*id) {
+                // A member that continues from the log during its transfer must not need a second
+                // snapshot.
+                if replica.matched >= log.compacted {
+                    member.index = member.index.min(replica.matched);
+                }
                 member.update(now_ms, replica, newest);
             }
             // A member whose next entry has been dropped needs another snapshot anyway.

@@ -12,6 +12,7 @@ mod long_apply;
 mod lost_proposals;
 mod old_requests;
 mod overload;
+mod raft_fixes;
 mod reads;
 mod replicas;
 mod retention;
@@ -224,7 +225,7 @@ impl Cluster {
 /// If a member reuses the id of a read-index request, a late acknowledgement of the first must not confirm the second:
 /// the leader may have been deposed in between.
 #[test]
-fn i20418_a_late_answer_confirms_no_read_after_it() {
+fn i20418_r397_a_late_answer_confirms_no_read_after_it() {
     let mut cluster = Cluster::new();
     let question = cluster.asks(1, 0, b"the same");
     cluster.members[0].node.step(question.clone()).expect("a valid question");
@@ -322,7 +323,7 @@ fn i7331_reads_wait_for_the_first_commit_of_the_term() {
 
 /// A heartbeat's commit index is at most what the member has acknowledged, so this member has lost entries.
 #[test]
-fn i20269_a_heartbeat_beyond_the_log_is_refused() {
+fn i20269_rs575_a_heartbeat_beyond_the_log_is_refused() {
     let mut cluster = Cluster::new();
     let last = cluster.members[1].node.raft.last_index();
     let heartbeat = |commit| Message {
@@ -388,7 +389,7 @@ fn i21778_appends_in_reverse_cost_no_rejection() {
 
 /// The next leader commits the entries after a leader's removal: raft-rs panics if the removed one does.
 #[test]
-fn a_removed_leader_commits_nothing_more() {
+fn r77_rs584_a_removed_leader_commits_nothing_more() {
     let mut cluster = Cluster::new();
     let us = recovery_of(0).new_member;
     let kind = ConfChangeType::ConfChangeRemoveNode;
@@ -561,7 +562,7 @@ fn i5214_a_lost_proposal_of_a_follower_gets_a_plain_timeout() {
 
 /// The leader fails while its snapshot is installed. A campaign would make raft-rs read entries that are gone.
 #[test]
-fn a_member_does_not_campaign_while_it_installs_a_snapshot() {
+fn i12163_a_member_does_not_campaign_while_it_installs_a_snapshot() {
     let mut cluster = Cluster::new();
     cluster.put(0, &[0, 1, 2], 1);
     cluster.members[2].node.hurry_commit();
