@@ -47,15 +47,15 @@ fn next(removal: &Message) -> Message {
 
 /// A removed leader may send a little more. raft-rs panics if a sole voter leads with a log that is not durable.
 #[test]
-fn r489_the_last_voter_stands_once_its_log_is_durable() {
+fn rs489_the_last_voter_stands_once_its_log_is_durable() {
     let (mut world, removal) = last_voter();
     assert_eq!(world.node.step(removal.clone()), Ok(()));
     world.turn();
     world.sync();
+    assert_eq!(world.node.step(next(&removal)), Ok(()));
     world.turn();
     assert_eq!(world.node.state().members().len(), 1, "the removal is applied");
-    world.sync();
-    assert_eq!(world.node.step(next(&removal)), Ok(()));
+    assert!(world.node.raft.persisted_index() < world.node.raft.last_index());
     world.turn();
     let now = Message {
         r#type: Some(MessageType::MsgTimeoutNow.into()),
@@ -70,7 +70,7 @@ fn r489_the_last_voter_stands_once_its_log_is_durable() {
 /// A sole voter leads before its term is durable. After a crash it could lead in the same term again with other
 /// entries, so a learner must not have received the first ones.
 #[test]
-fn no_message_leaves_before_its_term_is_durable() {
+fn r8_no_message_leaves_before_its_term_is_durable() {
     let mut world = World::open(MemDisk::new());
     let learner = other(true);
     let kind = ConfChangeType::ConfChangeAddLearnerNode;

@@ -51,7 +51,7 @@ fn catch_up(is_lost: impl Fn(usize) -> bool) -> (usize, usize) {
 }
 
 #[test]
-fn each_entry_is_sent_once_and_fits_the_queue() {
+fn i14624_i14633_each_entry_is_sent_once_and_fits_the_queue() {
     let (sent, queued_max) = catch_up(|_| false);
     assert_eq!(sent, ENTRIES);
     assert!((QUEUE_BYTES / 8..QUEUE_BYTES / 2).contains(&queued_max), "{queued_max} bytes");
