@@ -48,14 +48,31 @@ impl<T: Caller> Node<T> {
         self.tree.stage(commit, self.now_ms + self.config.commit_interval_ms);
     }
 
-    /// Passes the staged B+tree commit to the driver once the WAL durably records its index as
-    /// committed (invariant I4).
+    /// Passes the staged B+tree commit to the driver once its entries are durable in the WAL
+    /// (invariant I4). An ordinary commit does not wait for the WAL's commit index, which would
+    /// cost a sync: a start takes the B+tree's index as committed.
     pub(crate) fn release_commit(&mut self, out: &mut Output<T>) {
-        let Some(mut index) = self.tree.staged_index() else { return };
-        mutant!(TreeAheadOfLog, index = 0);
-        if self.record_commit(index, out) {
+        if self.stopped {
+            // etcd's verifier expects the commit index in the WAL after a clean stop.
+            self.record_commit(self.view.applied(), out);
+        }
+        let Some(&Commit { index, ref snapshot, .. }) = self.tree.staged() else { return };
+        // A raft snapshot counts only if the WAL records its index as committed.
+        let mut is_logged = if snapshot.is_some() {
+            self.record_commit(index, out)
+        } else {
+            index <= self.logged_index()
+        };
+        mutant!(TreeAheadOfLog, is_logged = true);
+        if is_logged {
             out.commit = self.tree.take_staged();
         }
+    }
+
+    /// The index up to which the WAL is known to be durable. Raft's own index can be behind the
+    /// recorded commit index, because raft ignores a write whose last entries were replaced meanwhile.
+    pub(crate) fn logged_index(&self) -> u64 {
+        self.raft.persisted_index().max(self.wal.durable_commit())
     }
 
     /// Answers the callers that waited for a finished B+tree commit, and records the commit's raft

@@ -70,10 +70,16 @@ impl<T: Caller> Node<T> {
             "invariant I2: the indexes of the raft snapshot, the B+tree and the state are {indexes:?}"
         );
         let committing = out.commit.as_ref().map_or(0, |commit| commit.index);
-        let indexes = [committing, self.wal.durable_commit(), self.raft.committed()];
+        assert!(
+            committing <= self.logged_index(),
+            "invariant I4: the B+tree gets entry {committing} before the WAL"
+        );
+        let snapshot = out.commit.as_ref().and_then(|commit| commit.snapshot.as_ref());
+        let saving = snapshot.map_or(0, |snapshot| snapshot.index);
+        let indexes = [saving, self.wal.durable_commit(), self.raft.committed()];
         assert!(
             indexes.is_sorted(),
-            "invariant I4: the commit indexes of the B+tree, the WAL and raft are {indexes:?}"
+            "invariant I4: the index of the raft snapshot and the commit indexes of the WAL and raft are {indexes:?}"
         );
     }
 }

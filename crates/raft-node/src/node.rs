@@ -229,11 +229,13 @@ impl<T: Caller> Node<T> {
         self.tree.request();
     }
 
-    /// True if everything applied is in the B+tree.
+    /// True if everything applied is in the B+tree. After [`Node::stop`], the WAL must also record
+    /// those entries as committed.
     pub fn is_settled(&self) -> bool {
         let is_committed =
             |state: &State| !state.has_pending() && self.tree.index() == state.index();
-        !self.tree.is_running() && self.applier.state().is_some_and(is_committed)
+        let is_recorded = !self.stopped || self.tree.index() <= self.wal.durable_commit();
+        is_recorded && !self.tree.is_running() && self.applier.state().is_some_and(is_committed)
     }
 
     /// Stops the node. All waiting callers get [`Error::Stopped`].

@@ -23,6 +23,7 @@ use crate::{CallState, Caller, Config, LogWrite, MemoryShares, Node, Output, Rec
 
 mod alone;
 mod cluster;
+mod commits;
 mod damage;
 mod directories;
 mod elections;
@@ -219,21 +220,6 @@ fn an_answer_waits_for_the_sync() {
     world.sync();
     world.turn();
     assert!(matches!(&world.answers[..], [(1, Ok(reply))] if reply.revision == 2));
-}
-
-/// invariant I4: a commit of the B+tree waits until the WAL records that its index is committed.
-#[test]
-fn the_file_waits_for_the_log() {
-    let mut world = World::open(MemDisk::new());
-    world.put("a", 1);
-    world.turn();
-    world.sync();
-    world.now_ms += 1000;
-    world.turn();
-    assert!(world.out.commit.is_none(), "the commit index is applied and not yet recorded");
-    world.sync();
-    world.turn();
-    assert!(world.out.commit.is_some());
 }
 
 /// The B+tree is committed while writes keep coming: it does not wait for a pause.
@@ -615,7 +601,7 @@ fn a_commit_under_way_keeps_no_entries() {
     assert_eq!(world.node.raft.log().bytes(), 0);
 }
 
-/// A killed etcd may leave a B+tree that is ahead of the commit index in its WAL. A member that starts on it and finds
+/// A killed member may leave a B+tree that is ahead of the commit index in its WAL. A member that starts on it and finds
 /// no leader can still commit and stop.
 #[test]
 fn a_log_that_is_behind_the_file_holds_up_no_commit() {

@@ -1,6 +1,6 @@
 //! The progress of the B+tree's commits, and of the raft snapshots that are saved with them.
 //!
-//! A commit is first *staged*: it waits until the WAL records its index as committed. Then the
+//! A commit is first *staged*: it waits until its entries are durable in the WAL. Then the
 //! driver runs it. Only one commit is staged or running at a time.
 
 use std::mem;
@@ -16,7 +16,7 @@ pub(crate) struct TreeCommits {
     is_running: bool,
     /// The number of commits staged since startup.
     started: u64,
-    /// The commit that waits until the WAL records its index as committed.
+    /// The commit that waits for the WAL.
     staged: Option<Commit>,
     /// Becomes due when `--backend-batch-interval` has passed since the last commit was staged.
     timer: Timer,
@@ -122,7 +122,7 @@ impl TreeCommits {
         mem::take(&mut self.receivers)
     }
 
-    /// Holds `commit` until the WAL records its index as committed, and clears the pending requests
+    /// Holds `commit` until its entries are durable in the WAL, and clears the pending requests
     /// for a commit and for a raft snapshot. The next commit is due at `next_due_ms`.
     pub fn stage(&mut self, commit: Commit, next_due_ms: u64) {
         self.is_running = true;
@@ -137,9 +137,8 @@ impl TreeCommits {
         self.staged = Some(commit);
     }
 
-    /// The applied index of the staged commit.
-    pub fn staged_index(&self) -> Option<u64> {
-        self.staged.as_ref().map(|commit| commit.index)
+    pub fn staged(&self) -> Option<&Commit> {
+        self.staged.as_ref()
     }
 
     pub fn take_staged(&mut self) -> Option<Commit> {

@@ -80,7 +80,8 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::ShortRecordIsFatal, "etch-sim", "i5230"),
     (Mutant::RevisionFalls, "etch-sim", "i17780"),
     (Mutant::UnsyncedSnapshotFile, "etch-sim", "every_sequence_of_three_operations"),
-    (Mutant::TreeAheadOfLog, "etch-sim", "every_sequence_of_three_operations"),
+    // This needs a member that applies entries before its own sync.
+    (Mutant::TreeAheadOfLog, "etch-raft-node", "its_file_waits_for_its_log"),
     // Found by one seed in a thousand, or fewer.
     (Mutant::UnsyncedLogAtStart, "etch-disk", "what_only_the_kernel_holds"),
     (Mutant::UnsyncedRootAtStart, "etch-disk", "a_root_that_only_the_kernel_holds"),

@@ -41,7 +41,6 @@ const BUGS: &[(Mutant, &str)] = &[
     (Mutant::ChecksumIgnored, "i14102"),
     (Mutant::UnsyncedSnapshotFile, "sequences of two"),
     (Mutant::RevisionFalls, "i17780"),
-    (Mutant::TreeAheadOfLog, "sequences of two"),
 ];
 
 /// Runs a test with a mutant enabled. Returns the failure message, or `None` if the test passes.
