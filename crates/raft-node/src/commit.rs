@@ -16,6 +16,9 @@ impl<T: Caller> Node<T> {
     pub(crate) fn commit_if_due(&mut self) {
         let Some(state) = self.applier.state() else { return };
         let index = state.index();
+        if state.has_pending() {
+            self.tree.schedule(self.now_ms + self.config.commit_interval_ms);
+        }
         if self.tree.is_running() || self.installing.is_some() {
             return;
         }
@@ -45,7 +48,7 @@ impl<T: Caller> Node<T> {
             return;
         };
         let commit = Commit { batch, revision, index, snapshot, send };
-        self.tree.stage(commit, self.now_ms + self.config.commit_interval_ms);
+        self.tree.stage(commit);
     }
 
     /// Passes the staged B+tree commit to the driver once its entries are durable in the WAL

@@ -5,7 +5,6 @@
 
 use std::mem;
 
-use super::timer::Timer;
 use crate::output::{Commit, SaveSnapshot};
 use crate::tuning::RAFT_SNAPSHOT_BYTES;
 
@@ -18,8 +17,8 @@ pub(crate) struct TreeCommits {
     started: u64,
     /// The commit that waits for the WAL.
     staged: Option<Commit>,
-    /// Becomes due when `--backend-batch-interval` has passed since the last commit was staged.
-    timer: Timer,
+    /// The time at which the oldest pending change has waited for `--backend-batch-interval`.
+    due_ms: Option<u64>,
     /// Whether the next commit does not wait for its interval.
     is_requested: bool,
     /// Whether the next commit also saves a raft snapshot.
@@ -35,9 +34,10 @@ pub(crate) struct TreeCommits {
 }
 
 impl TreeCommits {
-    /// Starts with a B+tree at `index`, and the newest raft snapshot at `snapshot_index`.
+    /// Starts with a B+tree at `index`, and the newest raft snapshot at `snapshot_index`. The
+    /// first change is committed at once.
     pub fn new(index: u64, snapshot_index: u64) -> Self {
-        Self { index, snapshot_index, ..Self::default() }
+        Self { index, snapshot_index, due_ms: Some(0), ..Self::default() }
     }
 
     /// Returns the applied index that is durably stored in the B+tree.
@@ -72,12 +72,17 @@ impl TreeCommits {
 
     /// The time at which the commit interval ends.
     pub fn due_ms(&self) -> u64 {
-        self.timer.due_ms()
+        self.due_ms.unwrap_or(0)
+    }
+
+    /// Makes the next commit due at `due_ms`, unless an earlier change has scheduled that commit.
+    pub fn schedule(&mut self, due_ms: u64) {
+        self.due_ms.get_or_insert(due_ms);
     }
 
     /// Whether the commit interval has ended, or a commit was requested.
     pub fn is_due(&self, now_ms: u64) -> bool {
-        self.is_requested || self.timer.is_due(now_ms)
+        self.is_requested || now_ms >= self.due_ms()
     }
 
     /// Whether a commit at `index` must save a raft snapshot. `snapshot_count` is the limit for the
@@ -123,8 +128,8 @@ impl TreeCommits {
     }
 
     /// Holds `commit` until its entries are durable in the WAL, and clears the pending requests
-    /// for a commit and for a raft snapshot. The next commit is due at `next_due_ms`.
-    pub fn stage(&mut self, commit: Commit, next_due_ms: u64) {
+    /// for a commit and for a raft snapshot.
+    pub fn stage(&mut self, commit: Commit) {
         self.is_running = true;
         self.started += 1;
         self.is_requested = false;
@@ -133,7 +138,7 @@ impl TreeCommits {
             self.bytes_since_snapshot = 0;
         }
         self.saving.clone_from(&commit.snapshot);
-        self.timer.set(next_due_ms);
+        self.due_ms = None;
         self.staged = Some(commit);
     }
 

@@ -54,3 +54,20 @@ fn a_raft_snapshot_waits_until_the_log_records_the_commit_index() {
     world.turn();
     assert!(world.out.commit.is_some_and(|commit| commit.snapshot.is_some()));
 }
+
+#[test]
+fn the_interval_begins_with_the_oldest_change_even_during_a_commit() {
+    let mut world = World::open(MemDisk::new());
+    for _ in 0..2 {
+        world.now_ms += 30;
+        world.apply_puts(1);
+        world.now_ms += 99;
+        world.commit();
+        world.apply_puts(1);
+        assert!(world.out.commit.is_none());
+        world.now_ms += 1;
+        assert_eq!(world.node.wake_at(), world.now_ms);
+        world.turn();
+        assert_eq!(world.out.commit.as_ref().map(|commit| commit.revision), Some(world.revision()));
+    }
+}
