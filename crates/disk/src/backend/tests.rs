@@ -516,3 +516,23 @@ fn a_snapshot_streams_as_a_file_of_its_root() {
         assert_same(&again.snapshot(), &after);
     }
 }
+
+#[test]
+fn an_append_rewrites_the_last_leaf_only_to_fill_it() {
+    let bolt = open(&MemDisk::new());
+    let mut model = Model::new();
+    let mut put = |key: u8, len: usize| {
+        let mut batch = Batch::new();
+        batch.put(Bucket::Key, [key], Bytes::from(vec![key; len]));
+        model.insert((Bucket::Key, vec![key]), vec![key; len]);
+        // Each commit also writes the branch and the root bucket.
+        bolt.commit(&mut batch).unwrap().pages - 2
+    };
+    put(0, 12_000);
+    put(1, 12_000);
+    assert_eq!(put(2, 12_000), 3);
+    assert_eq!(put(3, 100), 3, "the row fits into the last leaf");
+    assert_eq!(put(4, 500), 1);
+    assert_eq!(put(4, 12_000), 3, "the row replaces the last row");
+    assert_same(&bolt.snapshot(), &model);
+}

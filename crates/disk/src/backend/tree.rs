@@ -10,7 +10,7 @@ use std::io;
 
 use etch_mutant::mutant;
 
-use super::checksum::Trailer;
+use super::checksum::{SUM, TRAILER, Trailer};
 use super::damage::{Damage, Findings};
 use super::output::{Item, OVERHEAD, Output, node_size};
 use super::page::{ELEMENT, IS_BUCKET, MAX_DEPTH, Page, View, damaged};
@@ -133,7 +133,7 @@ impl<'a> Merge<'a, '_, '_> {
             Root::Missing => None,
         };
         let mut node = match page {
-            None => Node::new(Body::Leaf(self.merge_leaf(None, ops)?.0), false),
+            None => self.new_leaf(ops)?,
             Some(page) => match self.merge(page, ops, 0)? {
                 None => return Ok(NewRoot::Same),
                 Some(node) => node,
@@ -211,13 +211,16 @@ impl<'a> Merge<'a, '_, '_> {
             }
             let (now, later) = rest.split_at(mine);
             let below = self.view.page(page.child(i)?)?;
-            match self.merge(below, now, depth + 1)? {
-                None => keep(&page, i..i + 1, &mut children)?,
-                Some(node) => {
-                    changed = true;
-                    self.out.give(&below);
-                    children.push(Child::New(node));
-                }
+            if self.follows_full_leaf(&below, op)? {
+                changed = true;
+                keep(&page, i..i + 1, &mut children)?;
+                children.push(Child::New(self.new_leaf(now)?));
+            } else if let Some(node) = self.merge(below, now, depth + 1)? {
+                changed = true;
+                self.out.give(&below);
+                children.push(Child::New(node));
+            } else {
+                keep(&page, i..i + 1, &mut children)?;
             }
             (at, rest) = (i + 1, later);
         }
@@ -228,6 +231,22 @@ impl<'a> Merge<'a, '_, '_> {
         let children = self.settle(children)?;
         let shrunk = children.len() < page.count;
         Ok(Some(Node::new(Body::Branch(self.write_leaves(children)?), shrunk)))
+    }
+
+    fn new_leaf(&self, ops: &[Op<'a>]) -> io::Result<Node<'a>> {
+        Ok(Node::new(Body::Leaf(self.merge_leaf(None, ops)?.0), false))
+    }
+
+    /// Whether `first` appends a row to a leaf that has no room for the row, in a bucket whose
+    /// pages are filled completely. A split would only write the same leaf again.
+    fn follows_full_leaf(&self, page: &Page<'a>, first: &Op<'a>) -> io::Result<bool> {
+        let Op { key, act: Action::Put(_, value) } = *first else { return Ok(false) };
+        if !page.leaf || page.count == 0 || self.fill < self.out.page_size {
+            return Ok(false);
+        }
+        let row = Item { key, value, word: 0, sum: None }.size(true);
+        let size = page.used()? + page.count * SUM + TRAILER + row;
+        Ok(size > page.bytes.len() && page.key(page.count - 1)? < key)
     }
 
     fn fit(leaf: &Page<'a>, ops: &[Op<'a>], items: &[Item<'a>]) -> Fit {
