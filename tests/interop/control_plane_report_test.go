@@ -137,16 +137,17 @@ func (s *Server) cpuTime(t testing.TB) time.Duration {
 	return time.Duration(ok[int](t)(strconv.Atoi(fields[11]))+ok[int](t)(strconv.Atoi(fields[12]))) * tick
 }
 
-// deviceWrites returns the bytes that all processes have written to the device of a directory. It returns 0 for a file
-// system without a single device.
-func deviceWrites(t testing.TB, dir string) int {
+// deviceWrites returns the bytes and the write requests that the device of a directory has received from all processes.
+// It returns zeros for a file system without a single device.
+func deviceWrites(t testing.TB, dir string) (bytes, requests int) {
 	var info unix.Stat_t
 	fine(t, unix.Stat(dir, &info))
 	stat, err := os.ReadFile(fmt.Sprintf("/sys/dev/block/%d:%d/stat", unix.Major(info.Dev), unix.Minor(info.Dev)))
 	if err != nil {
-		return 0
+		return 0, 0
 	}
-	return ok[int](t)(strconv.Atoi(strings.Fields(string(stat))[6])) * 512
+	fields := strings.Fields(string(stat))
+	return ok[int](t)(strconv.Atoi(fields[6])) * 512, ok[int](t)(strconv.Atoi(fields[4]))
 }
 
 func (p *controlPlane) sampleMemory(t testing.TB) {
@@ -161,13 +162,13 @@ func (p *controlPlane) measure(t testing.TB, phase string, work func()) apiMetri
 	p.peakResidentKiB = 0
 	machineBefore := sampleCPU(t)
 	cpuBefore := p.store.cpuTime(t)
-	writtenBefore := deviceWrites(t, p.store.Dir)
+	writtenBefore, _ := deviceWrites(t, p.store.Dir)
 
 	work()
 
 	machine := sampleCPU(t)
 	cpu := p.store.cpuTime(t) - cpuBefore
-	written := deviceWrites(t, p.store.Dir) - writtenBefore
+	written, _ := deviceWrites(t, p.store.Dir)
 	after := p.readAPIMetrics(t)
 	counted := apiMetrics{
 		writes: after.writes.since(before.writes), reads: after.reads.since(before.reads),
@@ -183,7 +184,7 @@ func (p *controlPlane) measure(t testing.TB, phase string, work func()) apiMetri
 	p.table.add(phase+": CPU time of the store", "%.2f s", cpu.Seconds())
 	p.table.add(phase+": peak anonymous memory", "%d MiB", p.peakAnonymousKiB>>10)
 	p.table.add(phase+": peak resident memory", "%d MiB", p.peakResidentKiB>>10)
-	p.table.add(phase+": written to disk", "%d MiB", written>>20)
+	p.table.add(phase+": written to disk", "%d MiB", (written-writtenBefore)>>20)
 	counted.writes.report(p.table, phase+": writes")
 	counted.reads.report(p.table, phase+": reads")
 	return counted

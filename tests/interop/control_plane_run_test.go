@@ -19,7 +19,7 @@ var (
 	planeNodesFlag      = flag.Int("plane-nodes", 500, "the number of nodes of TestControlPlane")
 	planePodsFlag       = flag.Int("plane-pods", 750, "the number of pods of TestControlPlane, a multiple of 50")
 	planeCompactionFlag = flag.Duration("plane-compaction", 15*time.Second, "the API server's compaction interval in TestControlPlane")
-	planeRestFlag       = flag.Duration("plane-rest", 10*time.Second, "how long TestControlPlane measures the cluster at rest")
+	planeRestFlag       = flag.Duration("plane-rest", 3*time.Minute, "how long TestControlPlane measures the cluster at rest")
 	planeProgramsFlag   = flag.String("plane-programs", "etch,etcd", "the stores of TestControlPlane")
 )
 
@@ -68,11 +68,9 @@ func (p *controlPlane) run(t *testing.T) {
 		t.Errorf("the work differs from the plan: %v pods were created, not %d", created, 2*pods)
 	}
 	p.reportDatabase(t)
-	p.measure(t, "At rest", func() {
-		for end := time.Now().Add(*planeRestFlag); time.Now().Before(end); time.Sleep(planePollInterval) {
-			p.sampleMemory(t)
-		}
-	})
+	// A compaction removes the history before the previous compaction. The third interval lets the file shrink.
+	p.measure(t, "Settling", func() { p.rest(t, *planeCompactionFlag*3) })
+	p.measure(t, "At rest", func() { p.rest(t, *planeRestFlag) })
 
 	for i, stop := range []struct {
 		name   string
@@ -88,6 +86,13 @@ func (p *controlPlane) run(t *testing.T) {
 	p.reportPods(t)
 	if p.storeMetric(t, "etcd_debugging_mvcc_compact_revision") <= 0 {
 		t.Error("the API server has not compacted the store; a short run needs a shorter -plane-compaction")
+	}
+}
+
+// rest adds no load for this time, and samples the store's memory.
+func (p *controlPlane) rest(t testing.TB, duration time.Duration) {
+	for end := time.Now().Add(duration); time.Now().Before(end); time.Sleep(planePollInterval) {
+		p.sampleMemory(t)
 	}
 }
 
