@@ -126,7 +126,11 @@ impl Auth {
     pub fn hold<'h>(&self, held: &'h mut CachedView) -> &'h Arc<View> {
         // Read the generation first: a race then causes an extra refresh, never a stale view.
         let generation = self.generation();
-        if held.generation != generation {
+        // `publish` raises the generation last. A caller that has seen the new revision, or that
+        // auth is enabled, must not check its request against the previous view.
+        let is_behind =
+            held.view.revision() != self.revision() || held.view.is_enabled() != self.is_enabled();
+        if held.generation != generation || is_behind {
             *held = CachedView { generation, view: self.view() };
         }
         &held.view
