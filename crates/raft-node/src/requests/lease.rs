@@ -135,12 +135,19 @@ impl Frontend<'_> {
         }
         let lessor = self.lessor;
         let keys = if request.keys { lessor.keys(request.id) } else { None };
+        // The lease can be revoked between two lookups, so a miss in either counts.
+        let times = lessor.time_to_live(request.id, now_ms).zip(lessor.granted_ttl(request.id));
+        let is_ending = times.is_none() && lessor.is_ending(request.id);
+        if is_ending {
+            return LeaseStep::WaitForRevocation;
+        }
+        let (ttl, granted_ttl) = times.unwrap_or((-1, 0));
         LeaseStep::Answer(pb::LeaseTimeToLiveResponse {
             header: None,
             id: request.id,
-            ttl: lessor.time_to_live(request.id, now_ms).unwrap_or(-1),
-            granted_ttl: lessor.granted_ttl(request.id).unwrap_or(0),
-            keys: keys.unwrap_or_default(),
+            ttl,
+            granted_ttl,
+            keys: times.and(keys).unwrap_or_default(),
         })
     }
 

@@ -220,8 +220,8 @@ impl Lessor {
         Some((left.saturating_sub(1) / 1000) as i64)
     }
 
-    /// Registers `wake` for when the expired lease is revoked or the leadership is lost. Returns `false`, without
-    /// registering, if that has already happened.
+    /// Registers `wake` for when the expired lease is revoked, turns out to be alive, or the leadership is lost.
+    /// Returns `false`, without registering, if the lease or the leadership is already gone.
     ///
     /// The lease is revoked before other expired leases, because the renewals of healthy leases may wait behind the
     /// caller in the same stream.
@@ -271,6 +271,7 @@ impl Lessor {
         };
         let expiry_ms = self.expiry_time(now_ms);
         let mut found = Vec::new();
+        let mut alive = Vec::new();
         while found.len() < max
             && let Some((_, (id, number))) = retries.pop_front_if(|(at_ms, _)| *at_ms <= expiry_ms)
         {
@@ -288,11 +289,18 @@ impl Lessor {
             match lease.deadline.update(&self.epoch, give_up) {
                 Ok(_) => found.push((id, number)),
                 Err(EXPIRED) => {}
-                Err(deadline) => wheel.insert(deadline, (id, number)),
+                Err(deadline) => {
+                    wheel.insert(deadline, (id, number));
+                    alive.push(id);
+                }
             }
         }
         self.counts.expired.fetch_add(found.len() as u64, Ordering::Relaxed);
         retries.extend(found.iter().map(|entry| (now_ms + self.config.retry_ms, *entry)));
+        drop(guard);
+        // After one renewal has found a lease expired, a thread with an earlier clock reading can
+        // still renew the lease, or a client can grant its ID again. No revocation follows then.
+        self.wake_waiters(&alive);
         found.into_iter().map(|(id, _)| id).collect()
     }
 

@@ -15,7 +15,7 @@ mod table;
 mod tests;
 mod wheel;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -86,8 +86,6 @@ pub struct Lessor {
     /// The caps on each lease's remaining milliseconds; see [`Lessor::resume`].
     resumed: Mutex<HashMap<i64, u64>>,
     ends: Mutex<Revocations>,
-    /// Whether `ends` has an unpublished revocation.
-    ending: AtomicBool,
     counts: Counts,
 }
 
@@ -114,7 +112,6 @@ impl Lessor {
             leader: Mutex::new(Leader::default()),
             resumed: Mutex::default(),
             ends: Mutex::default(),
-            ending: AtomicBool::new(false),
             counts: Counts::default(),
         })
     }
@@ -184,7 +181,6 @@ impl Lessor {
         // No renewal succeeds from here on, even on a thread that has already looked the lease up.
         lease.deadline.expire(&self.epoch);
         lock(&self.ends).unpublished.push(id);
-        self.ending.store(true, Ordering::Release);
         self.table.remove(id);
         self.counts.revoked.fetch_add(1, Ordering::Relaxed);
         batch.delete(Bucket::Lease, id.to_be_bytes());
@@ -202,21 +198,25 @@ impl Lessor {
     /// Wakes the callers that wait for the end of a revoked lease, once its revocation is
     /// published.
     pub fn published(&self) {
-        if !self.ending.load(Ordering::Acquire) {
+        let ended = std::mem::take(&mut lock(&self.ends).unpublished);
+        self.wake_waiters(&ended);
+    }
+
+    /// Wakes the callers of [`wait_revoked`](Self::wait_revoked) for these leases.
+    fn wake_waiters(&self, ids: &[i64]) {
+        if ids.is_empty() {
             return;
         }
         let mut ends = lock(&self.ends);
-        self.ending.store(false, Ordering::Release);
-        let Revocations { waiters, unpublished } = &mut *ends;
-        let ended = unpublished.drain(..).filter_map(|id| waiters.remove(&id));
-        let woken: Vec<_> = ended.flatten().collect();
+        let woken: Vec<_> = ids.iter().filter_map(|id| ends.waiters.remove(id)).flatten().collect();
         drop(ends);
         woken.iter().for_each(|waiter| waiter.wake());
     }
 
-    /// Whether the lease is revoked, and its keys may still be seen.
-    fn is_ending(&self, id: i64) -> bool {
-        self.ending.load(Ordering::Acquire) && lock(&self.ends).unpublished.contains(&id)
+    /// Whether the lease is revoked, and its keys may still be seen. Call this after a lookup has
+    /// missed the lease.
+    pub fn is_ending(&self, id: i64) -> bool {
+        lock(&self.ends).unpublished.contains(&id)
     }
 
     /// Applies a checkpoint: the remaining TTL in seconds, or 0 for the full TTL. Unknown leases are ignored.
@@ -258,7 +258,8 @@ impl Lessor {
         self.attached.load(Ordering::Acquire)
     }
 
-    /// All leases, ordered by deadline and then by the order of their grants.
+    /// All leases, ordered by deadline and then by the order of their grants. A revoked lease is
+    /// listed first, for as long as its keys may be seen.
     pub fn leases(&self, now_ms: u64) -> Vec<i64> {
         let ends = |lease: &Lease| match lease.deadline.get(&self.epoch) {
             UNARMED => now_ms.saturating_add(lease.span_ms()),
@@ -267,7 +268,9 @@ impl Lessor {
         let mut all: Vec<_> =
             self.table.all().into_iter().map(|l| (ends(&l), l.number, l.id)).collect();
         all.sort_unstable();
-        all.into_iter().map(|(.., id)| id).collect()
+        let ending: BTreeSet<i64> = lock(&self.ends).unpublished.iter().copied().collect();
+        let live = all.into_iter().map(|(.., id)| id).filter(|id| !ending.contains(id));
+        ending.iter().copied().chain(live).collect()
     }
 
     /// The hash of all leases, for the state digest.
