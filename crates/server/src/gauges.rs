@@ -134,8 +134,8 @@ fn server(metrics: &Metrics, member: &Member) {
     to.is_leader.set(i64::from(view.leader() == us));
     to.is_learner.set(i64::from(view.is_learner()));
     to.leader_changes.set(view.leader_changes());
-    to.proposals_committed.set_size(view.committed());
     to.proposals_applied.set_size(view.applied());
+    to.proposals_committed.set_size(view.committed());
     to.proposals_pending.set_size(view.pending());
     to.proposals_failed.set(view.failed() + metrics.late_proposals.get());
     to.slow_read_indexes.set(view.slow_reads());

@@ -76,6 +76,8 @@ pub fn member_status(net: &NetThreadState) -> Reply {
     errors.extend(member.alarms().list(pb::AlarmType::None).iter().map(alarm_text));
     errors.extend(damage);
     let downgrade = members.downgrade();
+    // Read before the commit index, so that the applied index is never the higher one.
+    let raft_applied_index = member.view.applied();
     reply(
         net,
         &pb::StatusResponse {
@@ -85,7 +87,7 @@ pub fn member_status(net: &NetThreadState) -> Reply {
             leader: member.view.leader(),
             raft_index: member.view.committed(),
             raft_term: member.view.term(),
-            raft_applied_index: member.view.applied(),
+            raft_applied_index,
             errors,
             db_size_in_use: in_use as i64,
             is_learner: member.view.is_learner(),
