@@ -215,13 +215,15 @@ impl Writer {
     /// have readers.
     pub fn readers(&mut self) -> (u64, u64) {
         self.roots.retain(|root| root.strong_count() > 0);
-        // Synchronize with the drop of a root's last reader, so that its reads happen before its
-        // pages are overwritten.
-        fence(Ordering::Acquire);
         let live = self.roots.iter().filter_map(Weak::upgrade);
-        live.fold((u64::MAX, 0), |(oldest, high), root| {
+        let bounds = live.fold((u64::MAX, 0), |(oldest, high), root| {
             (oldest.min(root.meta.txid), high.max(root.meta.high))
-        })
+        });
+        // A root's reads must happen before its pages are overwritten. Each reader drops its `Arc`
+        // with `Release`, but `strong_count` and a failed `upgrade` read the count with `Relaxed`,
+        // so the fence must follow both. loom has no `Weak`, and cannot check this.
+        fence(Ordering::Acquire);
+        bounds
     }
 
     /// Returns a mapping of at least the first `len` bytes. Reuses `old` if it is long enough and
