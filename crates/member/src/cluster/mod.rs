@@ -28,7 +28,7 @@ use crate::Member;
 use crate::inbox::Command;
 use crate::peers::Received;
 use crate::tasks::panic_with;
-use crate::threads::node_driver::SharedDriver;
+use crate::threads::shared_driver::SharedDriver;
 
 /// The transport and the periodic tasks of a member, before they run.
 pub struct ClusterTasks {

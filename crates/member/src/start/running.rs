@@ -23,7 +23,8 @@ use crate::metrics::Metrics;
 use crate::peers::{Link, Peers, Received, Receiver, SnapshotSender};
 use crate::refusal::Cause;
 use crate::stage::AtomicStage;
-use crate::threads::node_driver::{Outputs, SharedDriver, apply_thread};
+use crate::threads::node_driver::{NodeDriver, Outputs, apply_thread};
+use crate::threads::shared_driver::SharedDriver;
 use crate::threads::{Context, backend_thread, wal_thread};
 use crate::{Member, damage, lease_times, scrubber};
 
@@ -199,7 +200,8 @@ fn spawn_threads(
     let leader_changed = Arc::clone(&member.leader_changed);
     let links = Arc::clone(&member.peers.links);
     let to = Outputs { mailboxes, apply, wal, backend, transport, links, leader_changed };
-    let driver = Arc::new(SharedDriver::new(node, to, context(), config.warning_apply_duration));
+    let driver = NodeDriver::new(node, to, context(), config.warning_apply_duration);
+    let driver = SharedDriver::new(driver, &member.inbox, member.clock);
     let inbox = Arc::clone(&member.inbox);
     let of_wal = context();
     let of_backend = context();

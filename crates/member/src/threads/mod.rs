@@ -6,6 +6,7 @@ mod job_metrics;
 pub mod node_driver;
 pub mod notes;
 mod reclaim;
+pub mod shared_driver;
 pub mod wal_thread;
 
 use std::io;

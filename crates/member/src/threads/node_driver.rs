@@ -1,11 +1,10 @@
-//! Runs the node's turns and passes their outputs to the other threads. A turn runs on the node's
-//! thread, or *inline* on the peers thread, which saves two wake-ups for a message and its answer.
-//! It never waits for a disk.
+//! Runs the node's turns and passes their outputs to the other threads.
+//! A turn never waits for a disk.
 
 use std::collections::BTreeSet;
 use std::mem;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_os::{allocator, log_error, log_warn};
@@ -15,8 +14,8 @@ use etch_raft_transport::Transport;
 use tokio::sync::Notify;
 
 use super::job_metrics::JobMetrics;
+use super::shared_driver::Driver;
 use super::{CONNECTIONS_POLL_INTERVAL_MS, Context, notes};
-use crate::clock::Clock;
 use crate::inbox::{Caller, Command, Inbox, Outcome};
 use crate::lifecycle::{End, Fatal};
 use crate::mailbox::Mailbox;
@@ -40,7 +39,8 @@ pub struct Outputs {
     pub leader_changed: Arc<Notify>,
 }
 
-struct NodeDriver {
+/// The node, with the destinations of its outputs.
+pub struct NodeDriver {
     node: Node<Caller>,
     to: Outputs,
     context: Context,
@@ -52,9 +52,8 @@ struct NodeDriver {
     connections_due_ms: u64,
 }
 
-impl NodeDriver {
-    /// Runs one turn of the node, draining `commands`. Returns false once the node has stopped.
-    fn turn(&mut self, commands: &mut Vec<Command>) -> bool {
+impl Driver for NodeDriver {
+    fn turn(&mut self, commands: &mut Vec<Command>) -> Option<Idle> {
         let now_ms = self.context.clock.now_ms();
         if now_ms >= self.connections_due_ms {
             self.connections_due_ms = now_ms + CONNECTIONS_POLL_INTERVAL_MS;
@@ -67,10 +66,22 @@ impl NodeDriver {
         }
         // A member that has failed sends no message and no answer any more.
         let is_sent = !self.context.inbox.is_closed() && self.dispatch();
-        let idle = idle.filter(|_| is_sent);
-        // If the node has stopped, the default `Idle` wakes the node's thread so that it exits.
-        self.context.inbox.set_idle(idle.unwrap_or_default());
-        idle.is_some()
+        idle.filter(|_| is_sent)
+    }
+}
+
+impl NodeDriver {
+    /// Creates the driver. A request that takes longer than `slow_apply` to apply is logged.
+    pub fn new(node: Node<Caller>, to: Outputs, context: Context, slow_apply: Duration) -> Self {
+        Self {
+            node,
+            batches: to.mailboxes.iter().map(|_| Vec::new()).collect(),
+            to,
+            context,
+            job_metrics: JobMetrics::new(slow_apply),
+            out: Output::default(),
+            connections_due_ms: 0,
+        }
     }
 
     fn run_node(
@@ -219,73 +230,6 @@ pub fn apply_thread(jobs: &Receiver<Job>, inbox: &Inbox) {
 fn run(job: Job) -> Command {
     let began = Instant::now();
     Command::JobDone(Box::new(job.run()), began.elapsed())
-}
-
-/// The node behind a lock, for all threads that may take its turns.
-pub struct SharedDriver {
-    /// None once the node's thread has ended.
-    driver: Mutex<Option<NodeDriver>>,
-    inbox: Arc<Inbox>,
-    clock: Clock,
-}
-
-impl SharedDriver {
-    /// Creates the driver. A request that takes longer than `slow_apply` to apply is logged.
-    pub fn new(node: Node<Caller>, to: Outputs, context: Context, slow_apply: Duration) -> Self {
-        let inbox = Arc::clone(&context.inbox);
-        let clock = context.clock;
-        let driver = NodeDriver {
-            node,
-            batches: to.mailboxes.iter().map(|_| Vec::new()).collect(),
-            to,
-            context,
-            job_metrics: JobMetrics::new(slow_apply),
-            out: Output::default(),
-            connections_due_ms: 0,
-        };
-        Self { driver: Mutex::new(Some(driver)), inbox, clock }
-    }
-
-    /// The body of the node's thread. The node is dropped with the closure, also after a panic or if the thread never
-    /// starts. That closes the queues of the workers, which then end.
-    pub fn node_thread(self: Arc<Self>) -> impl FnOnce() + Send {
-        struct Owner(Arc<SharedDriver>);
-
-        impl Drop for Owner {
-            fn drop(&mut self) {
-                *self.0.driver.lock().unwrap_or_else(PoisonError::into_inner) = None;
-            }
-        }
-
-        let owner = Owner(self);
-        move || {
-            let Owner(shared) = &owner;
-            let mut commands = Vec::new();
-            while shared.turn(&mut commands) {
-                allocator::release_if_due();
-                shared.inbox.take(&mut commands, shared.clock);
-            }
-        }
-    }
-
-    /// Runs a turn on the node's thread. Returns false once the node has stopped.
-    fn turn(&self, commands: &mut Vec<Command>) -> bool {
-        // A panic may have left the node inconsistent, so do not recover from a poisoned lock.
-        let mut held = self.driver.lock().expect("a turn of the node panicked");
-        held.as_mut().is_some_and(|driver| driver.turn(commands))
-    }
-
-    /// Handles `commands` in an inline turn if that saves a wake-up, and queues them otherwise.
-    /// `commands` is left empty.
-    pub fn submit(&self, commands: &mut Vec<Command>) {
-        // If a turn has panicked, the node's thread will find the lock poisoned, and report it.
-        if self.inbox.claim_inline_turn(commands)
-            && let Ok(Some(driver)) = self.driver.try_lock().as_deref_mut()
-        {
-            driver.turn(commands);
-        }
-        self.inbox.extend(commands);
-    }
 }
 
 #[cfg(test)]

@@ -17,8 +17,10 @@ use etch_state::members::Member;
 use prost::Message as _;
 
 use super::*;
+use crate::clock::Clock;
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
+use crate::threads::shared_driver::SharedDriver;
 
 /// A timer that does not fire during a test.
 const LONG_MS: u64 = 60_000;
@@ -118,14 +120,15 @@ impl World {
         let context =
             Context { identity, inbox: Arc::clone(&inbox), lifecycle, metrics, clock, log };
         let node = Node::new(config, member, 1_000_000);
-        let driver = Arc::new(SharedDriver::new(node, to, context, Duration::MAX));
+        let view = node.view();
+        let driver = NodeDriver::new(node, to, context, Duration::MAX);
+        let driver = SharedDriver::new(driver, &inbox, clock);
         let mut commands = Vec::new();
         for _ in 0..8 {
             driver.turn(&mut commands);
             commands.extend(writes.try_iter().map(|write| Command::LogWritten(write.sequence)));
             commands.extend(jobs.try_iter().map(run));
         }
-        let view = driver.driver.lock().unwrap().as_ref().unwrap().node.view();
         assert!(view.is_sole_leader());
         World { driver, inbox, clock, mailboxes, writes, jobs, _commits: commits }
     }
