@@ -21,7 +21,7 @@ use anyhow::anyhow;
 const HELP: &str = "\
 cargo xtask CHORE
 
-  gate    what to run before a change is merged: lint, all Rust tests, fuzz targets, simulator
+  gate    what to run before a change is merged: lint, all Rust tests, loom, fuzz targets, simulator
   lint    format, tidy and clippy
   dist    what is given to users: tarballs, a Debian package, container images; see
           `cargo xtask dist --help`
@@ -35,15 +35,16 @@ cargo xtask CHORE
   tidy    the project's own rules, which no compiler checks
   fuzz    parsers with hostile input; see `cargo xtask fuzz --help`
   sim     simulated clusters under faults; see `cargo xtask sim --help`
+  loom    the handovers between threads, in many schedules; a filter for test names may follow
   soak    simulator, torture and fuzzing on new seeds; see `cargo xtask soak --help`
   mutants old bugs put back: each must be found; see `cargo xtask mutants --help`
   bench   etcd and etch under the same loads, and their ratios; see `cargo xtask bench --help`
   torture real processes under load, with faults; see `cargo xtask torture --help`
 ";
 
-/// The micro-benchmarks are behind a feature, so that their dependencies are not built by default.
-/// The lint enables the feature so that clippy checks them.
-const LINT_FEATURES: &str = "etch-bench/micro";
+/// The micro-benchmarks and the loom tests are behind features, so that they are not built by default.
+/// The lint enables the features so that clippy checks them.
+const LINT_FEATURES: &str = "etch-bench/micro,etch-loom/models";
 /// The cargo arguments that build all programs and tests, with the same features as `cargo test
 /// --workspace`, so that both share one build.
 const BUILD: &[&str] = &["build", "--quiet", "--workspace", "--all-targets"];
@@ -62,6 +63,7 @@ fn main() -> ExitCode {
         "platforms" => platforms::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
         "smoke" => smoke(&root, env::args().nth(2)),
         "sim" => sim(&root, env::args().skip(2)),
+        "loom" => loom(&root, env::args().skip(2)),
         "soak" => soak::run(&root, env::args().skip(2)),
         "mutants" => mutants::run(&root, env::args().skip(2).collect()),
         "torture" => torture(&root, env::args().skip(2).collect()),
@@ -92,6 +94,7 @@ fn gate(root: &Path) -> anyhow::Result<()> {
     lint(root)?;
     cargo(root, &["test", "--workspace"])?;
     cargo(root, &["test", "--workspace", "--test", "small", "--", "--ignored"])?;
+    loom(root, std::iter::empty())?;
     fuzz(root, ["--seconds", "2"].map(String::from).into_iter())?;
     sim(root, ["--seeds", "100"].map(String::from).into_iter())
 }
@@ -154,6 +157,19 @@ fn smoke(root: &Path, program: Option<String>) -> anyhow::Result<()> {
     }
     cargo(root, &["build", "--bin", "etch"])?;
     smoke::cluster(&target_dir(root).join("debug/etch"))
+}
+
+/// Runs the loom tests. Only the two crates that get loom's types are compiled again, without
+/// optimization. With `--workspace`, the other crates are those of `cargo test --workspace`.
+fn loom(root: &Path, args: impl Iterator<Item = String>) -> anyhow::Result<()> {
+    let mut test = cargo_command(root, &["test", "--workspace", "--test", "handovers"]);
+    test.arg("--features=etch-loom/models,etch-state/loom");
+    for name in ["etch-state", "etch-raft-node"] {
+        test.arg(format!("--config=profile.dev.package.{name}.opt-level=0"));
+    }
+    // A failure can abort the process, which would lose the captured message.
+    test.args(["--", "--nocapture"]).args(args);
+    finish(test, "cargo test --test handovers")
 }
 
 /// Runs the fuzz targets.

@@ -46,6 +46,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "client",
             "config",
             "disk",
+            "mutant",
             "os",
             "net",
             "raft-node",
@@ -136,6 +137,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "utl",
         ],
     ),
+    ("loom", &["api", "disk", "mutant", "os", "state", "raft-node"]),
     ("sim", &["api", "archive", "disk", "mutant", "state", "raft-node", "auto-join"]),
     ("torture", &["api", "disk", "sim"]),
 ];

@@ -1,15 +1,17 @@
 //! The command queue of the node. A batch takes one lock and at most one wake-up.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::task::Wake;
 use std::time::Duration;
 use std::{fmt, mem};
 
 use etch_api::Error;
+use etch_mutant::mutant;
 use etch_raft_node::driver::{self, Callback, Idle};
 use etch_raft_node::{CallState, Milestone};
 use etch_state::Reply;
+use etch_state::sync::{AtomicBool, Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::clock::Clock;
@@ -162,7 +164,8 @@ impl Inner {
 pub struct Inbox {
     inner: Mutex<Inner>,
     filled: Condvar,
-    /// Whether the inbox drops all commands. Only written while `inner` is locked.
+    /// Whether the inbox drops all commands. Only written while `inner` is locked. Each turn reads
+    /// the flag several times, and would otherwise compete with the network threads for the lock.
     is_closed: AtomicBool,
 }
 
@@ -203,6 +206,7 @@ impl Inbox {
         }
         let is_due = !inner.can_defer(commands);
         inner.commands.append(commands);
+        mutant!(RaceCommandWithoutWakeUp, return);
         if is_due && inner.wake() {
             drop(inner);
             self.filled.notify_one();
@@ -213,7 +217,9 @@ impl Inbox {
     pub fn take(&self, out: &mut Vec<Command>, clock: Clock) {
         let mut inner = self.lock();
         let timeout = Duration::from_millis(inner.idle.until.saturating_sub(clock.now_ms()));
-        if inner.commands.is_empty() && !timeout.is_zero() && !self.is_closed() {
+        let mut is_closed = self.is_closed();
+        mutant!(RaceSleepAfterClose, is_closed = false);
+        if inner.commands.is_empty() && !timeout.is_zero() && !is_closed {
             inner.is_asleep = true;
             let waited = self.filled.wait_timeout(inner, timeout);
             inner = waited.unwrap_or_else(PoisonError::into_inner).0;
@@ -226,7 +232,8 @@ impl Inbox {
     /// inline. Then deferred commands are moved to the front of `commands`.
     pub fn claim_inline_turn(&self, commands: &mut Vec<Command>) -> bool {
         let mut inner = self.lock();
-        let is_claimed = inner.is_asleep && !inner.can_defer(commands);
+        let mut is_claimed = inner.is_asleep && !inner.can_defer(commands);
+        mutant!(RaceInlineTurnOvertakes, is_claimed = true);
         if is_claimed && !inner.commands.is_empty() {
             commands.splice(..0, inner.commands.drain(..));
         }
@@ -239,7 +246,9 @@ impl Inbox {
         let mut inner = self.lock();
         let is_earlier = idle.until < inner.idle.until;
         inner.idle = idle;
-        let is_due = is_earlier || !inner.can_defer(&inner.commands);
+        let mut is_due = is_earlier || !inner.can_defer(&inner.commands);
+        mutant!(RaceDeferredReadForgotten, is_due = is_earlier);
+        mutant!(RaceEarlierTimerIgnored, is_due = !inner.can_defer(&inner.commands));
         if is_due && inner.wake() {
             drop(inner);
             self.filled.notify_one();

@@ -46,6 +46,11 @@ macro_rules! mutants {
                 match self { $(Mutant::$name => stringify!($name),)* }
             }
 
+            /// Returns whether the bug needs several threads, so that the simulator cannot find it.
+            pub fn is_race(self) -> bool {
+                self.name().starts_with("Race")
+            }
+
             /// Returns a description of the bug.
             pub const fn what(self) -> &'static str {
                 match self { $(Mutant::$name => $what,)* }
@@ -202,6 +207,27 @@ mutants! {
     LostProposalOvertaken "Later writes leave before a lost proposal is repeated"
     OvertakenProposalRepeated "A lost proposal is repeated although a later write of its member was applied"
     BoundForOldRelease "A proposal has a term although the leader or the source does not check terms"
+
+    // Races between threads. Their names begin with `Race`, and each has a test in `tests/loom`.
+    RaceCommandWithoutWakeUp "A queued command does not wake the node's thread"
+    RaceSleepAfterClose "The node's thread falls asleep although its inbox is closed"
+    RaceInlineTurnOvertakes "A turn runs inline although the node's thread is awake"
+    RaceDeferredReadForgotten "The end of a read-index round does not wake the node's thread for deferred reads"
+    RaceEarlierTimerIgnored "An inline turn that moves the timer forward does not wake the node's thread"
+    RaceViewRelaxed "The node publishes its indexes with `Relaxed`"
+    RaceRevisionBeforeValues "A revision is published before its values"
+    RaceCompactionUnnoticed "A read does not check afterwards whether a compaction has overtaken it"
+    RaceCachedPermissions "A thread keeps its cached permissions although it has seen that they have changed"
+    RaceWindowReadAfterLease "A renewal reads the renewal window after the lease"
+    RaceLeaseEndsBeforeKeys "LeaseTimeToLive reports a lease as gone while its keys can be read"
+    RaceLeaseUnlistedBeforeKeys "LeaseLeases omits a lease while its keys can be read"
+    RaceWaiterAddedLate "A renewal releases the lock between checking for a revocation and waiting for it"
+    RaceRenewedLeaseAwaited "A renewal keeps waiting for the revocation of a lease that another thread has renewed"
+    RaceRungBeforeListed "A network thread is woken before its stream is listed as ready"
+    RaceProgressReadAfterQueue "The revision of a progress notification is read after the queue was found empty"
+    RaceHubRevisionRelaxed "A stream reads the hub's revision with `Relaxed`"
+    RaceSubscribedLate "A new watcher reads the store's revision before it subscribes"
+    RaceJoinSkipsHistory "A watcher that has caught up misses the revisions published just before it subscribes"
 
     // Read replicas.
     ReplicaReadsUnconfirmed "A source gives a replica its applied index as the read index"

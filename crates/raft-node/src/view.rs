@@ -1,8 +1,11 @@
 //! A few numbers about the member (term, leader, indexes) that other threads read without asking the node.
 //! Not here: the store's revision, which the store publishes.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+
+use etch_mutant::mutant;
+use etch_state::sync::{AtomicBool, AtomicU64, Mutex};
 
 use crate::replica::Heartbeat;
 
@@ -19,6 +22,9 @@ pub struct Position {
 
 /// The member's term, leader, indexes and status flags, readable from any thread. Only the node
 /// writes them.
+///
+/// Every call reads some of these values, so a lock would make all network threads write to one
+/// cache line. A thread that sees a value also sees all that the node did before storing the value.
 #[derive(Debug, Default)]
 pub struct View {
     leader: AtomicU64,
@@ -57,6 +63,7 @@ macro_rules! numbers {
             }
 
             pub(crate) fn $set(&self, value: u64) {
+                mutant!(RaceViewRelaxed, return self.$name.store(value, Ordering::Relaxed));
                 self.$name.store(value, Ordering::Release);
             }
         )*

@@ -26,6 +26,7 @@ pub mod raise;
 mod row_hash;
 mod shared;
 mod state;
+pub mod sync;
 pub mod txn;
 pub mod version;
 pub mod watch;

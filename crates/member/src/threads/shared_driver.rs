@@ -1,10 +1,11 @@
 //! Decides which thread runs the node's next turn. A turn runs on the node's thread, or *inline* on
 //! the peers thread, which saves two wake-ups for a message and its answer.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 
 use etch_os::allocator;
 use etch_raft_node::driver::Idle;
+use etch_state::sync::Mutex;
 
 use crate::clock::Clock;
 use crate::inbox::{Command, Inbox};

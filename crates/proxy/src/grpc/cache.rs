@@ -67,7 +67,7 @@ pub(super) struct Cache {
     entries: Mutex<Entries>,
     /// The number of entries, which lets writes skip the lock if the cache is empty. A write stores
     /// `written` and then reads `len`. An insertion does the reverse, so at least one of them sees
-    /// the other.
+    /// the other. This needs the total order of `SeqCst`, which loom does not model.
     len: AtomicUsize,
     written: AtomicI64,
     pub(super) hits: Counter,

@@ -72,6 +72,13 @@ impl Frontend<'_> {
 
     /// Renews a lease. The answer is its TTL in seconds, or 0 if it does not exist.
     pub fn renew(&self, id: i64, is_confirmed: bool, now_ms: u64) -> LeaseStep<i64> {
+        mutant!(RaceWindowReadAfterLease, {
+            if let Ok(ttl) = self.lessor.extend(id, now_ms)
+                && now_ms < self.view.renewal_window_end_ms()
+            {
+                return LeaseStep::Answer(ttl);
+            }
+        });
         // Read the window before the lease, so that an open window vouches for the lease's state.
         let is_in_window = now_ms < self.view.renewal_window_end_ms();
         let mut is_current_leader = is_confirmed || self.view.is_sole_leader();
@@ -137,7 +144,8 @@ impl Frontend<'_> {
         let keys = if request.keys { lessor.keys(request.id) } else { None };
         // The lease can be revoked between two lookups, so a miss in either counts.
         let times = lessor.time_to_live(request.id, now_ms).zip(lessor.granted_ttl(request.id));
-        let is_ending = times.is_none() && lessor.is_ending(request.id);
+        let mut is_ending = times.is_none() && lessor.is_ending(request.id);
+        mutant!(RaceLeaseEndsBeforeKeys, is_ending = false);
         if is_ending {
             return LeaseStep::WaitForRevocation;
         }

@@ -18,11 +18,13 @@ mod tests;
 mod tokens;
 mod view;
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
 use etch_disk::backend::Batch;
 use etch_mutant::mutant;
+
+use crate::sync::{AtomicBool, AtomicU64, RwLock};
 
 pub(crate) use apply::changes_auth;
 pub use grant::GrantPlan;
@@ -128,8 +130,9 @@ impl Auth {
         let generation = self.generation();
         // `publish` raises the generation last. A caller that has seen the new revision, or that
         // auth is enabled, must not check its request against the previous view.
-        let is_behind =
+        let mut is_behind =
             held.view.revision() != self.revision() || held.view.is_enabled() != self.is_enabled();
+        mutant!(RaceCachedPermissions, is_behind = false);
         if held.generation != generation || is_behind {
             *held = CachedView { generation, view: self.view() };
         }

@@ -2,7 +2,9 @@
 //! *epoch*). So a change of leadership voids all deadlines without visiting a lease.
 
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+
+use crate::sync::{AtomicU16, AtomicU64};
 
 /// The deadline of a lease whose TTL is not counting down: on a follower, and on the leader until
 /// it has set a deadline.

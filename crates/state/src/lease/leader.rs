@@ -231,6 +231,10 @@ impl Lessor {
         if !self.is_primary() || lease.is_none() && !ends.unpublished.contains(&id) {
             return false;
         }
+        mutant!(RaceWaiterAddedLate, {
+            drop(ends);
+            ends = lock(&self.ends);
+        });
         ends.waiters.entry(id).or_default().push(wake);
         drop(ends);
         if let Some(lease) = lease {
@@ -300,6 +304,7 @@ impl Lessor {
         drop(guard);
         // After one renewal has found a lease expired, a thread with an earlier clock reading can
         // still renew the lease, or a client can grant its ID again. No revocation follows then.
+        mutant!(RaceRenewedLeaseAwaited, alive.clear());
         self.wake_waiters(&alive);
         found.into_iter().map(|(id, _)| id).collect()
     }
@@ -320,8 +325,9 @@ impl Lessor {
         {
             let Some(lease) = self.table.get_exact(id, number) else { continue };
             self.plan_checkpoint(&lease, now_ms, &mut leader.checkpoints);
-            // A renewal changes the deadline and then reads `pending_checkpoints`, so at least one
-            // side sees the other.
+            // A renewal changes the deadline and then reads `pending_checkpoints`, and this code does
+            // the reverse. All four operations are `SeqCst`, so they have one total order, in which
+            // the later read follows both writes. loom does not model that order.
             lease.pending_checkpoints.fetch_add(1, Ordering::SeqCst);
             let deadline = lease.deadline.get(&self.epoch);
             let left = deadline.saturating_sub(now_ms).div_ceil(1000);

@@ -16,8 +16,8 @@ mod tests;
 mod wheel;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::Error;
@@ -27,6 +27,7 @@ use etch_mutant::mutant;
 use prost::Message;
 
 use crate::mvcc::LeaseHook;
+use crate::sync::{AtomicBool, AtomicU64, AtomicUsize, Mutex};
 use crate::watch::Wake;
 use deadline::{Epoch, UNARMED};
 use leader::Leader;
@@ -268,7 +269,8 @@ impl Lessor {
         let mut all: Vec<_> =
             self.table.all().into_iter().map(|l| (ends(&l), l.number, l.id)).collect();
         all.sort_unstable();
-        let ending: BTreeSet<i64> = lock(&self.ends).unpublished.iter().copied().collect();
+        let mut ending: BTreeSet<i64> = lock(&self.ends).unpublished.iter().copied().collect();
+        mutant!(RaceLeaseUnlistedBeforeKeys, ending.clear());
         let live = all.into_iter().map(|(.., id)| id).filter(|id| !ending.contains(id));
         ending.iter().copied().chain(live).collect()
     }

@@ -2,14 +2,17 @@
 //! other.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use etch_mutant::mutant;
 
 use super::deadline::Deadline;
 use crate::row_hash::hash_row;
+use crate::sync::{
+    AtomicI64, AtomicU32, AtomicU64, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard,
+};
 
 pub(super) const SHARDS: usize = 64;
 /// Shorter TTLs are hashed as this many seconds, because they may differ between members: each

@@ -3,10 +3,12 @@
 //! cannot delay it. `State::compaction_step` limits how much is written during the wait.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use etch_mutant::mutant;
+
+use crate::sync::{AtomicI64, Mutex, MutexGuard};
 
 /// The revisions that running reads need.
 #[derive(Debug)]

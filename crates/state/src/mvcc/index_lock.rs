@@ -3,12 +3,12 @@
 //! revision, so they do not see newer changes in the index.
 
 use std::cell::RefCell;
-use std::sync::RwLockWriteGuard;
 
 use etch_per_thread::Padded;
 
 use super::index::Index;
 use super::store::Store;
+use crate::sync::RwLockWriteGuard;
 
 #[derive(Debug)]
 pub(super) struct IndexLock<'a> {

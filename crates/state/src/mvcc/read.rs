@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use etch_api::range::KeyRange;
 use etch_api::{Error, Status};
 use etch_disk::backend::Paging;
+use etch_mutant::mutant;
 
 use super::Revision;
 use super::index::{Counted, Index, Version, Walked};
@@ -310,6 +311,7 @@ impl Store {
             let _hold = needs_hold.then(|| self.holds.hold(|| self.compact_revision()));
             let view = self.view(reading);
             let outcome = read(&view);
+            mutant!(RaceCompactionUnnoticed, return outcome);
             if self.holds.is_intact(view.compacted) {
                 if let Err(ReadError::Io(error)) = &outcome {
                     self.report(error);

@@ -8,8 +8,8 @@
 //! thread after another. That would slow down writes, which reach their limit long before gets do.
 
 use std::io;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_disk::backend::{Backend, Batch, Bucket, Paging};
@@ -22,6 +22,7 @@ use super::index::Index;
 use super::tail::Tail;
 use super::tree::Tree;
 use super::{Event, Revision, Stats};
+use crate::sync::{AtomicI64, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// How many keys a reader visits before it releases the index lock for the writer.
 pub(crate) const WALK: usize = 1000;

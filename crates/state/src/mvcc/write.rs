@@ -12,6 +12,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::range::KeyRange;
 use etch_disk::backend::{Batch, Bucket, Paging};
+use etch_mutant::mutant;
 
 use super::compact::Job;
 use super::event::Encoded;
@@ -344,6 +345,10 @@ impl WriteBatch<'_> {
         self.index.release();
         let store = self.store;
         if !self.events.is_empty() {
+            mutant!(
+                RaceRevisionBeforeValues,
+                store.revision.store(self.state.revision, Ordering::Release)
+            );
             store.recent_mut().extend(&self.events);
             store.revision.store(self.state.revision, Ordering::Release);
             store.stats().events.add(self.events.len() as u64);

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use etch_api::KeyRange;
 use etch_mutant::mutant;
@@ -16,6 +16,7 @@ use super::queue::lock;
 use super::stream::StreamState;
 use super::{HistoryError, HistorySource};
 use crate::mvcc::History;
+use crate::sync::Mutex;
 
 /// The costs that a read of history is charged against a poll's byte budget, in addition to its events: `READ_COST`
 /// once, and `VISIT_COST` for each change visited.
@@ -38,7 +39,9 @@ struct Scan<H> {
 #[derive(Default)]
 pub(super) struct Scans {
     kept: Mutex<VecDeque<Scan<Arc<History>>>>,
-    /// Large reads, while any response uses them, so that slow clients share one copy.
+    /// Large reads, while any response uses them, so that slow clients share one copy. loom has no
+    /// `Weak`, but no ordering matters here: a `History` never changes, and a failed upgrade only
+    /// repeats the read.
     large: Mutex<Vec<Scan<Weak<History>>>>,
 }
 
@@ -151,7 +154,8 @@ impl StreamState {
         let subscription = self.subscribe(&range);
         let joined = self.subscriptions[subscription as usize].as_ref();
         let since = joined.expect("a subscription was just made").since;
-        let first = since.max(self.delivered + 1);
+        let mut first = since.max(self.delivered + 1);
+        mutant!(RaceJoinSkipsHistory, first = self.watcher(at).next);
         let step = self.read(at, first - 1, source, left, out).map(|compacted| match compacted {
             Some(revision) => Step::Compacted(revision),
             None if self.watcher(at).next < first => Step::Behind,

@@ -2,16 +2,18 @@
 //! Not here: single watchers, filters and encoding, which belong to the stream.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::KeyRange;
+use etch_mutant::mutant;
 
 use super::catchup::Scans;
 use super::queue::{Delivery, Doorbell, Queue, Staged, lock};
 use super::ranges::RangeMap;
 use crate::mvcc::Event;
+use crate::sync::{AtomicI64, AtomicU64, Mutex};
 
 /// Counters for the metrics.
 #[derive(Debug, Default)]
@@ -57,7 +59,7 @@ struct Inner {
 #[derive(Default)]
 pub struct Hub {
     inner: Mutex<Inner>,
-    /// [`Inner::notified`], to be read without the lock.
+    /// [`Inner::notified`], to be read without the lock, which is held while a whole batch is routed.
     notified: AtomicI64,
     counters: Counters,
     scans: Scans,
@@ -123,6 +125,7 @@ impl Hub {
 
     /// Events up to this revision are in the queues, or were taken out of them.
     pub fn notified(&self) -> i64 {
+        mutant!(RaceHubRevisionRelaxed, return self.notified.load(Ordering::Relaxed));
         self.notified.load(Ordering::Acquire)
     }
 
@@ -264,6 +267,11 @@ impl Inner {
 
 /// Adds a stream to the ready list of its network thread. If that thread must be woken, adds its doorbell to `bells`.
 fn note(queue: &Queue, bells: &mut Vec<Arc<Doorbell>>) {
+    mutant!(RaceRungBeforeListed, {
+        queue.doorbell.ring();
+        queue.doorbell.note(queue.token);
+        return;
+    });
     if queue.doorbell.note(queue.token) {
         bells.push(Arc::clone(&queue.doorbell));
     }

@@ -3,12 +3,13 @@
 
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, PoisonError};
 
 use etch_mutant::mutant;
 
 use super::Wake;
 use crate::mvcc::Event;
+use crate::sync::{Mutex, MutexGuard};
 
 /// How many 256 KiB chunks of the store's arena the events in one queue may keep alive. Infrequent
 /// events keep one chunk each, however small they are. The limit is no less than the number of

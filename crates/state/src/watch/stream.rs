@@ -400,8 +400,9 @@ impl StreamState {
             self.fall_back();
             // Read the hub's revision before taking the queue, so that all events up to that
             // revision are taken.
-            let horizon = self.hub.notified();
+            let mut horizon = self.hub.notified();
             self.gaps = self.queue.take(&mut self.inbox);
+            mutant!(RaceProgressReadAfterQueue, horizon = self.hub.notified());
             let taken = self.inbox.len() as i64;
             self.hub.counters().pending_events.fetch_sub(taken, Ordering::Relaxed);
             self.inbox.reverse();
@@ -503,9 +504,12 @@ impl StreamState {
         self.notifying += usize::from(watcher.progress.is_some());
         let mut live = start == 0 || start > source.revision();
         mutant!(WatchZeroReplays, live &= start != 0);
-        let subscription = live.then(|| self.subscribe(&watcher.range));
+        let mut subscribes = live;
+        mutant!(RaceSubscribedLate, subscribes = false);
+        let mut subscription = subscribes.then(|| self.subscribe(&watcher.range));
         // Read after subscribing, so that all later events go through the queue.
         let revision = source.revision();
+        mutant!(RaceSubscribedLate, subscription = live.then(|| self.subscribe(&watcher.range)));
         let mut starts_now = live && start == 0;
         mutant!(FutureWatchStartsNow, starts_now = live);
         if starts_now {

@@ -249,7 +249,9 @@ fn one(mutant: Mutant, seed: u64, ms: u64) -> ExitCode {
 /// Runs the simulator's mutants on all cores. The switch is thread-local.
 fn all(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
-    let left = |mutant: &&Mutant| !BY_TESTS.iter().any(|(other, ..)| other == *mutant);
+    let left = |mutant: &&Mutant| {
+        !mutant.is_race() && !BY_TESTS.iter().any(|(other, ..)| other == *mutant)
+    };
     let todo: Vec<Mutant> = match arguments.only {
         Some(mutant) => vec![mutant],
         None => Mutant::ALL.iter().filter(left).copied().collect(),
