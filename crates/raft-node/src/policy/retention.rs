@@ -193,6 +193,15 @@ mod tests {
     }
 
     #[test]
+    fn r110_entries_stay_for_a_member_that_continues_from_the_log_during_its_snapshot() {
+        let mut policy = Retention::default();
+        policy.snapshot_began(2, 100);
+        let log = Usage { compacted: 50, ..LOG };
+        let cut = |matched| policy.cut(0, log, |_| Some(replica(matched, true))).always;
+        assert_eq!([49, 50, 70].map(cut), [100, 50, 70]);
+    }
+
+    #[test]
     fn a_full_log_gives_up_the_member_that_is_furthest_behind() {
         let mut policy = Retention::default();
         policy.snapshot_began(2, 200);
