@@ -142,7 +142,7 @@ mutants! {
     DoubledProposal "A follower forwards each proposal twice"
     SnapshotKeepsOldVoters "A snapshot replaces the database but not the voters"
     RemovedLeaderStays "A leader that was removed keeps leading"
-    TreeAheadOfLog "The B+tree is committed before the log records that its entries are committed"
+    TreeAheadOfLog "The B+tree is committed before its entries are durable in the log"
     UnsyncedLogAtStart "A start relies on a log whose end and last segment name may be only in the page cache"
     UnsyncedRootAtStart "A start relies on a root of the B+tree that may be only in the page cache"
     LateProposal "A proposal leaves its member after its call has ended"
