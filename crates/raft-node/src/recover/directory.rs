@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use etch_api::pb::etcdserverpb::Metadata;
 use etch_disk::fs::{Disk, File, Open, read_all, sync_dir_above};
-use etch_disk::wal::{self, RecordKind, WalError};
+use etch_disk::wal::{self, RecordKind, SegmentName, WalError};
 use etch_disk::{backend, snap};
 use etch_state::offline;
 use prost::Message as _;
@@ -25,6 +25,8 @@ pub const DIVERGED: &str = "diverged";
 const OLD: &str = ".old";
 /// The suffix that is used instead of `OLD` if the data is behind the data in `member.old`.
 const PARTIAL: &str = ".partial";
+/// The name of a WAL segment while it is copied to another file system.
+const COPYING: &str = "segment.copying";
 
 impl Recovery {
     /// Reads the member id and the cluster id from the WAL. The directory may be damaged: the
@@ -173,8 +175,10 @@ fn move_wal_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), Recov
         .and_then(|()| sync_dir_above(disk, parent(dir)))
         .map_err(at(&aside))?;
     let segments = wal::segments(disk, dir)?;
-    let next_aside = wal::segments(disk, &aside)?.last().map(|last| last.seq + 1);
-    let was_interrupted = next_aside == segments.first().map(|first| first.seq);
+    let last_aside = wal::segments(disk, &aside)?.pop();
+    let was_interrupted = last_aside
+        .zip(segments.first())
+        .is_some_and(|(last, first)| last.seq + 1 == first.seq || is_copy(disk, &last, first));
     if !was_interrupted {
         wal::remove(disk, &with_suffix(dir, PARTIAL))?;
         wal::remove(disk, &aside)?;
@@ -186,14 +190,26 @@ fn move_wal_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), Recov
     Ok(())
 }
 
+/// Whether two segments are equal, as after a crash between copying a segment and removing it.
+fn is_copy(disk: &dyn Disk, copy: &SegmentName, original: &SegmentName) -> bool {
+    let read = |path: &Path| read_all(disk.open(path, Open::Read)?.as_ref());
+    copy.seq == original.seq
+        && matches!((read(&copy.path), read(&original.path)), (Ok(a), Ok(b)) if a == b)
+}
+
 /// Moves a file durably. It is copied if its directory is a link to another file system.
 fn move_file(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
     match disk.rename(from, to) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
             let bytes = read_all(disk.open(from, Open::Read)?.as_ref())?;
-            let copy = disk.open(to, Open::Create)?;
+            let unfinished = to.with_file_name(COPYING);
+            if disk.exists(&unfinished) {
+                disk.remove(&unfinished)?;
+            }
+            let copy = disk.open(&unfinished, Open::Create)?;
             copy.write_at(&bytes, 0)?;
             copy.sync()?;
+            disk.rename(&unfinished, to)?;
             disk.sync_dir(parent(to))?;
             disk.remove(from)?;
         }

@@ -237,6 +237,58 @@ fn a_crash_while_setting_aside_keeps_the_damaged_copy_and_its_mark() {
     }
 }
 
+/// A disk on which each directory is a file system of its own.
+struct Volumes(Arc<dyn Disk>);
+
+impl Disk for Volumes {
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+        self.0.open(path, how)
+    }
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.0.list(dir)
+    }
+    fn exists(&self, path: &Path) -> bool {
+        self.0.exists(path)
+    }
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.0.create_dir_all(dir)
+    }
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        if from.parent() != to.parent() {
+            return Err(io::ErrorKind::CrossesDevices.into());
+        }
+        self.0.rename(from, to)
+    }
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.0.remove(path)
+    }
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.0.remove_dir_all(dir)
+    }
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.sync_dir(dir)
+    }
+}
+
+#[test]
+fn an_interrupted_move_of_the_log_to_another_file_system_loses_no_segment() {
+    let recovery = Recovery { wal_dir: "/volume/wal".into(), ..small() };
+    let before = with_keys(&recovery, 1);
+    for seq in 1..3 {
+        write(&before, format!("/volume/wal/{seq:016x}-{seq:016x}.wal"), &[seq; 2000]);
+    }
+    let files = |disk: &MemDisk, dir: &str| -> Vec<_> {
+        let names = disk.list(Path::new(dir)).expect("a directory");
+        names.into_iter().map(|name| (read(disk, format!("{dir}/{name}")), name)).collect()
+    };
+    let set_aside = |disk: &Arc<dyn Disk>| recovery.set_aside(&Volumes(Arc::clone(disk)));
+    interrupt(&before, set_aside, |disk, _| {
+        set_aside(&shared(&disk)).expect("it can be repeated");
+        assert!(recovery.is_empty(&disk));
+        assert!(files(&disk, "/volume/wal.old") == files(&before, "/volume/wal"));
+    });
+}
+
 #[test]
 fn repairs_leave_other_files_in_the_wal_directory_alone() {
     let recovery = Recovery { wal_dir: "/volume/wal".into(), ..small() };
