@@ -49,6 +49,8 @@ impl<T> Deferred<T> {
     /// Passes the callers that have waited for the alarm until their deadline to `expired`.
     pub fn expire_alarm_waits(&mut self, now_ms: u64, mut expired: impl FnMut(T)) {
         for (_, caller) in self.no_space.extract_if(.., |(deadline, _)| *deadline <= now_ms) {
+            // Under steady writes, some caller always waits.
+            self.is_alarm_proposed = false;
             expired(caller);
         }
         // If the alarm's proposal was lost, the next refused write repeats it.
@@ -103,5 +105,23 @@ impl<T> Deferred<T> {
     #[cfg(test)]
     pub fn has_physical(&self) -> bool {
         !self.physical.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_alarm_is_proposed_again_while_other_callers_wait() {
+        let mut deferred = Deferred::new();
+        let mut expired = Vec::new();
+        assert!(deferred.wait_for_alarm(Some(1), 7000));
+        deferred.expire_alarm_waits(6999, |caller| expired.push(caller));
+        assert!(!deferred.wait_for_alarm(Some(2), 13_999));
+        deferred.expire_alarm_waits(7000, |caller| expired.push(caller));
+        assert_eq!(expired, [1]);
+        assert!(deferred.wait_for_alarm(Some(3), 14_000));
+        assert_eq!(deferred.alarms_changed().collect::<Vec<_>>(), [2, 3]);
     }
 }
