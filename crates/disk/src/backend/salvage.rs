@@ -61,8 +61,9 @@ impl<'s> Salvage<'_, 's> {
     /// equals the child's first key, so that one bad byte does not lose the whole subtree.
     fn child(&self, branch: &Page<'s>, i: usize, is_intact: bool) -> io::Result<Page<'s>> {
         let child = self.view.rows_only().page(branch.child(i)?)?;
-        if !is_intact
-            && (child.id == branch.id || child.count == 0 || child.key(0)? != branch.key(i)?)
+        // A branch without checksums can seem intact although it points to itself.
+        if child.id == branch.id
+            || !is_intact && (child.count == 0 || child.key(0)? != branch.key(i)?)
         {
             return Err(damaged(branch.id, "an element does not match its child"));
         }

@@ -312,3 +312,58 @@ fn a_file_without_checksums_gets_them_and_hardly_grows() {
         assert_same(&bolt.snapshot(), &sample.model);
     }
 }
+
+/// Returns a file without checksums whose bucket `key` has one branch and five leaves of two rows,
+/// the id of the branch, and the ids of the leaves.
+fn without_checksums() -> (Sample, u64, Vec<u64>) {
+    let mut sample = Sample::new(10, |_| 1500);
+    sample.strip(false);
+    let root = sample.open(Checks::Strict).unwrap().root();
+    let branch = root.start(root.view(), Bucket::Key).unwrap().unwrap();
+    let leaves = (0..branch.count).map(|i| branch.child(i).unwrap()).collect();
+    (sample, branch.id, leaves)
+}
+
+fn set_child(sample: &Sample, branch: u64, i: usize, child: u64) {
+    sample.write(branch as usize * PAGE + 16 + i * 16 + 8, &child.to_le_bytes());
+}
+
+#[track_caller]
+fn assert_damage<T>(result: std::io::Result<T>, why: &str) {
+    let Err(error) = result else { panic!("no error: {why}") };
+    assert!(Damage::of(&error).is_some_and(|damage| damage.why.contains(why)), "{error}");
+}
+
+#[test]
+fn without_checksums_a_cycle_is_damage_and_costs_one_leaf() {
+    let (sample, branch, _) = without_checksums();
+    let bolt = sample.open(Checks::Strict).unwrap();
+    set_child(&sample, branch, 2, branch);
+    let snapshot = bolt.snapshot();
+    let key = revision(5);
+    assert_damage(snapshot.get(Bucket::Key, &key), "too deep");
+    assert_damage(snapshot.get_many(Bucket::Key, &[&key]), "too deep");
+    assert_damage(snapshot.cursor(Bucket::Key).unwrap().seek(&key), "too deep");
+    let mut batch = Batch::new();
+    batch.delete(Bucket::Key, &key[..]);
+    assert_damage(bolt.commit(&mut batch), "too deep");
+    drop((snapshot, bolt));
+    assert_damage(sample.open(Checks::Strict), "used twice");
+    let seen = salvaged(&sample);
+    assert_eq!(seen, [Ok(1), Ok(2), Ok(3), Ok(4), Err(None), Ok(7), Ok(8), Ok(9), Ok(10)]);
+}
+
+#[test]
+fn without_checksums_leaves_in_the_wrong_order_are_damage() {
+    let (sample, branch, leaves) = without_checksums();
+    set_child(&sample, branch, 1, leaves[2]);
+    set_child(&sample, branch, 2, leaves[1]);
+    assert_damage(sample.open(Checks::Strict), "outside of the range");
+    let snapshot = open_read_only(&RealDisk::new(), &sample.path()).unwrap();
+    let mut rows = snapshot.cursor(Bucket::Key).unwrap();
+    assert_damage((0..10).try_for_each(|_| rows.next().map(drop)), "out of order");
+    rows.last().unwrap();
+    assert_damage((0..10).try_for_each(|_| rows.prev().map(drop)), "out of order");
+    let seen = salvaged(&sample);
+    assert_eq!(seen, [Ok(1), Ok(2), Ok(5), Ok(6), Err(None), Ok(7), Ok(8), Ok(9), Ok(10)]);
+}
