@@ -133,11 +133,9 @@ pub trait Mapping: Send + Sync {
     fn bytes(&self) -> &[u8];
     /// Returns whether this range is in the page cache. This is only a hint, and is true if
     /// unknown.
-    fn is_cached(&self, _bytes: Range<usize>) -> bool {
-        true
-    }
+    fn is_cached(&self, bytes: Range<usize>) -> bool;
     /// Starts loading exactly this range into the page cache, without read-ahead.
-    fn fetch(&self, _bytes: Range<usize>) {}
+    fn fetch(&self, bytes: Range<usize>);
     /// Sets the current time, which expires the results that [`Mapping::is_cached`] has cached.
     fn set_time(&self, _now_s: u64) {}
 }

@@ -27,11 +27,6 @@ impl<'s> Cursor<'s> {
         self.findings.note(self.position.seek(key))
     }
 
-    /// Moves the cursor to the first key of the bucket, and returns its row.
-    pub fn first(&mut self) -> io::Result<Option<Row<'s>>> {
-        self.findings.note(self.position.first())
-    }
-
     /// Moves the cursor to the last key of the bucket, and returns its row.
     pub fn last(&mut self) -> io::Result<Option<Row<'s>>> {
         self.findings.note(self.position.last())

@@ -219,11 +219,6 @@ impl Snapshot {
         &self.root.shared.findings
     }
 
-    /// Whether damage is known in this file.
-    pub fn is_damaged(&self) -> bool {
-        !self.findings().list().is_empty()
-    }
-
     /// Records damage that only the caller can detect, such as a missing row, and returns it as an
     /// error.
     pub fn report(&self, damage: Damage) -> io::Error {

@@ -170,7 +170,7 @@ pub fn scan(bolt: &Bolt) {
     let snapshot = bolt.snapshot();
     let mut bytes = 0;
     let mut cursor = snapshot.cursor(Bucket::Key).expect("the file is whole");
-    let mut row = cursor.first().expect("the file is whole");
+    let mut row = cursor.next().expect("the file is whole");
     while let Some(found) = row {
         bytes += found.1.len();
         row = cursor.next().expect("the file is whole");
