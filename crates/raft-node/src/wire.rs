@@ -346,6 +346,26 @@ mod tests {
         }
     }
 
+    #[test]
+    fn joint_consensus_and_empty_snapshots_are_refused() {
+        let simple = || raftpb::ConfState::simple(vec![US], vec![]);
+        let snapshot = |index, term, conf_state| raftpb::Message {
+            r#type: Some(Kind::MsgSnap.into()),
+            snapshot: Some(raftpb::Snapshot::of(index, term, conf_state, Bytes::new())),
+            ..append(0, &[])
+        };
+        from_peer(snapshot(7, 2, simple()), US).expect("a valid message");
+        let joint = raftpb::Entry::typed(raftpb::EntryType::EntryConfChangeV2, 2, 5, Bytes::new());
+        for message in [
+            snapshot(0, 2, simple()),
+            snapshot(7, 0, simple()),
+            snapshot(7, 2, raftpb::ConfState { voters_outgoing: vec![8], ..simple() }),
+            raftpb::Message { entries: vec![joint], ..append(4, &[]) },
+        ] {
+            assert!(matches!(from_peer(message, US), Err(Refusal::Broken(_))));
+        }
+    }
+
     /// raft-rs numbers the types of changes differently from etcd, so it must not see them.
     #[test]
     fn a_proposed_change_is_hidden_from_raft_and_comes_out_whole() {

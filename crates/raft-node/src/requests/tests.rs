@@ -259,6 +259,9 @@ fn only_requests_that_add_data_are_refused_for_space() {
     let grant = pb::LeaseGrantRequest::default();
     assert!(matches!(served.begin(Method::Put, &nobody, &put("a")), Ok(Step::NoSpace)));
     assert!(matches!(served.begin(Method::LeaseGrant, &nobody, &grant), Ok(Step::NoSpace)));
+    let request = Some(pb::request_op::Request::RequestPut(put("a")));
+    let txn = pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() };
+    assert!(matches!(served.begin(Method::Txn, &nobody, &txn), Ok(Step::NoSpace)));
     let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
     let delete = served.begin(Method::DeleteRange, &nobody, &delete);
     assert!(matches!(delete, Ok(Step::Propose(..))), "{delete:?}");

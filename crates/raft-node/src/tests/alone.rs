@@ -3,7 +3,7 @@
 use etch_api::pb::mvccpb::KeyValue;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, EntryType};
 
-use super::steps::{interrupt, lead, shared, small};
+use super::steps::{interrupt, lead, read, shared, small, write};
 use super::*;
 use crate::RecoverError;
 
@@ -163,5 +163,28 @@ fn a_member_that_is_not_as_it_was_chosen_is_refused() {
     assert!(refusal(&MemDisk::new(), (0, 0)).contains("has no data"));
     small().mark_damaged(&disk, "entries are lost").expect("the disk has room");
     assert!(refusal(&disk, last).contains("entries are lost"));
+    assert_eq!(World::start(disk, &small()).node.view().last_entry(), last);
+}
+
+/// A recovery was interrupted, and a program that ignores its database has appended to the log.
+#[test]
+fn a_recovered_database_that_the_log_has_passed_is_discarded() {
+    const STALE: &str = "/data/member/snap/db.recovered";
+    let (recovered, last) = survivor(false, vec![]);
+    small().recover_alone(&shared(&recovered), last, 0).expect("it is whole");
+    let (disk, last) = survivor(false, vec![put("later")]);
+    write(&disk, STALE, &read(&recovered, "/data/member/snap/db"));
+    let world = World::start(disk, &small());
+    assert_eq!((world.node.view().last_entry(), world.node.state().members().len()), (last, 3));
+    assert!(!world.disk.exists(STALE.as_ref()));
+}
+
+#[test]
+fn outvoted_data_cannot_be_forced_into_a_new_cluster() {
+    let (disk, last) = survivor(false, vec![]);
+    write(&disk, "/data/member/outvoted", b"");
+    let forced = Recovery { force_new_cluster: true, ..small() };
+    let refusal = forced.open(&shared(&disk)).err().expect("it is refused");
+    assert!(refusal.to_string().contains("delete the file member/outvoted"), "{refusal}");
     assert_eq!(World::start(disk, &small()).node.view().last_entry(), last);
 }

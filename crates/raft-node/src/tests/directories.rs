@@ -19,7 +19,10 @@ fn founder() -> Member {
 
 /// The directory of a member that has joined. Its WAL adds these members; its database has only the founder.
 fn joined(added: &[Member]) -> Arc<dyn Disk> {
-    let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
+    join(Arc::new(MemDisk::new()), added)
+}
+
+fn join(disk: Arc<dyn Disk>, added: &[Member]) -> Arc<dyn Disk> {
     let joins = Recovery { joins: Some(7), ..recovery() };
     let Recovered { mut wal, backend, .. } = joins.open(&disk).expect("a new directory");
     let add = |(member, index): (&Member, u64)| {
@@ -155,6 +158,21 @@ fn a_member_that_joins_may_stop_before_it_comes_to_its_own_addition() {
     let again = recovery().open(&joined(&[founder()])).expect("it goes on");
     assert_eq!((again.identity.member, again.identity.cluster), (recovery().new_member.id, 7));
     assert_eq!((again.is_new, again.member.state.index()), (false, 1));
+}
+
+#[test]
+fn a_forced_member_that_lacks_its_own_addition_adds_itself() {
+    let disk = MemDisk::new();
+    let shared_disk = join(Arc::new(disk.clone()), &[founder()]);
+    let forced = Recovery { force_new_cluster: true, ..recovery() };
+    let without_urls = Recovery { new_member: Member::default(), ..forced.clone() };
+    let refused = without_urls.open(&shared_disk).err().expect("its URLs are unknown");
+    assert!(refused.to_string().contains("its own addition"), "{refused}");
+    let mut world = World::start(disk, &forced);
+    world.settle();
+    let members = world.node.state().members().clone();
+    assert_eq!(members.voters_and_learners(), (vec![forced.new_member.id], vec![]));
+    assert!(members.iter().all(|member| member.peer_urls == forced.new_member.peer_urls));
 }
 
 #[test]
