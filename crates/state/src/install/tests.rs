@@ -524,3 +524,16 @@ fn a_snapshot_or_a_lack_of_space_overrides_the_hold_of_a_read() {
         assert!(matches!(next, Err(mvcc::ReadError::Request(Error::Compacted))));
     }
 }
+
+#[test]
+fn a_snapshot_that_would_lower_the_revision_is_refused() {
+    let mut leader = leader(&mut Log::default());
+    let mut diverged = Log::default();
+    diverged.rounds(1..leader.state.index());
+    let mut follower = Member::new();
+    follower.follow(&diverged);
+    let before = follower.shown();
+    let error = follower.install_from(&mut leader).err().unwrap();
+    assert!(error.to_string().contains("is reached before it"), "{error}");
+    assert_eq!(follower.shown(), before);
+}

@@ -1,22 +1,25 @@
 //! Entries and reads that meet a damaged version.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etch_api::Error;
 use etch_api::internal::{RequestKind, encode_entry};
 use etch_api::pb::etcdserverpb::compare::CompareTarget;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{
     Compare, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
-use etch_disk::backend::{Backend as _, Batch, Bolt, Bucket, Checks, Options};
+use etch_api::pb::raftpb::Entry;
+use etch_api::{Error, KeyRange};
+use etch_disk::backend::{Backend, Batch, Bolt, Bucket, Checks, Options, Snapshot, open_read_only};
 use etch_disk::fs::{Disk, MemDisk, Open, read_all};
 use prost::Message;
 
 use crate::members::{Member, key_of};
-use crate::mvcc::Revision;
+use crate::mvcc::salvage::{self, Losses};
+use crate::mvcc::{Budget, Paging, ReadError, Revision};
 use crate::{State, StateConfig};
 
 fn put(key: &'static str, value: &'static str) -> PutRequest {
@@ -40,12 +43,17 @@ fn apply(
 /// Writes `values` to the key `a`, damages each value `SPOILED` on disk, and reopens the state. The
 /// cluster has `members` voters and one learner.
 fn started(values: &[&'static str], members: u64) -> (Arc<Bolt>, State) {
+    started_with(values.iter().map(|value| put("a", value)), members)
+}
+
+/// Like [`started`], with puts of any keys.
+fn started_with(puts: impl IntoIterator<Item = PutRequest>, members: u64) -> (Arc<Bolt>, State) {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new()), Path::new("/db"));
     let config = StateConfig::default();
     let options = Options { checks: Checks::KeepDamagedValues, ..Options::default() };
     let (bolt, mut state) = State::open_file(&disk, path, options.clone(), &config).unwrap();
-    for value in values {
-        apply(&mut state, RequestKind::Put, &put("a", value));
+    for put in puts {
+        apply(&mut state, RequestKind::Put, &put);
     }
     let (mut batch, _) = state.take_commit();
     for id in 0..=members {
@@ -57,11 +65,15 @@ fn started(values: &[&'static str], members: u64) -> (Arc<Bolt>, State) {
     }
     bolt.commit(&mut batch).unwrap();
     drop((bolt, state));
+    spoil(disk.as_ref(), path);
+    State::open_file(&disk, path, options, &config).unwrap()
+}
+
+fn spoil(disk: &dyn Disk, path: &Path) {
     let file = disk.open(path, Open::Write).unwrap();
     for at in memchr::memmem::find_iter(&read_all(file.as_ref()).unwrap(), "SPOILED") {
         file.write_at(b"s", at as u64).unwrap();
     }
-    State::open_file(&disk, path, options, &config).unwrap()
 }
 
 fn txn(target: CompareTarget, first: PutRequest) -> TxnRequest {
@@ -120,4 +132,69 @@ fn a_row_that_the_file_lacks_is_damage() {
     batch.delete(Bucket::Key, Revision::new(2, 0).encode());
     bolt.commit(&mut batch).unwrap();
     assert_eq!((numbers(&state, false), bolt.is_damaged()), (None, true));
+}
+
+#[test]
+fn a_scan_of_history_skips_only_the_damaged_values_that_it_does_not_need() {
+    let puts = [put("a", "1"), put("z", "SPOILED"), put("b", "1"), put("a", "SPOILED")];
+    let (_, state) = started_with(puts, 1);
+    let range = KeyRange::new("a".into(), "c".into());
+    let history = |to| state.store().history(&range, 1, to, Budget::default(), Paging::Wait);
+    let events = history(4).unwrap().events;
+    assert_eq!(events.iter().map(|event| event.revision.main).collect::<Vec<_>>(), [2, 4]);
+    assert!(matches!(history(5), Err(ReadError::Io(_))));
+}
+
+fn new_file(disk: &MemDisk) -> Arc<dyn Backend> {
+    let options = Options { grow: 0, ..Options::default() };
+    Bolt::open(Arc::new(disk.clone()), Path::new("/db"), options).unwrap()
+}
+
+fn salvaged(root: &Snapshot, entries: &[Entry]) -> io::Result<(Losses, State)> {
+    let config = StateConfig::default();
+    let copy = new_file(&MemDisk::new());
+    let losses = salvage::from_files(root, entries, &config, &new_file(&MemDisk::new()), &*copy)?;
+    Ok((losses, State::open(copy, &config)?))
+}
+
+#[test]
+fn salvage_leaves_out_an_entry_that_depends_on_damage_and_applies_the_next() {
+    let (bolt, _) = started(&["SPOILED"], 1);
+    let dependent = txn(CompareTarget::Value, put("d", "1")).encode_to_vec();
+    let entries = [
+        Entry::normal(1, 2, encode_entry(1, RequestKind::Txn, &dependent)),
+        Entry::normal(1, 3, encode_entry(2, RequestKind::Put, &put("e", "1").encode_to_vec())),
+    ];
+    let (losses, copy) = salvaged(&bolt.snapshot(), &entries).unwrap();
+    assert!(losses.to_string().contains("Left out: log entry 2,"), "{losses}");
+    assert_eq!((losses.keys, losses.entries), (vec![Bytes::from("a")], vec![2]));
+    assert_eq!((copy.index(), copy.store().current_keys()), (3, 1));
+}
+
+#[test]
+fn salvage_keeps_the_revision_and_all_other_keys_if_the_last_row_is_damaged() {
+    let intact = (0..2500).map(|n| PutRequest { key: n.to_string().into(), ..put("", "1") });
+    let (_, state) = started_with(intact.chain([put("a", "SPOILED")]), 1);
+    let copy = new_file(&MemDisk::new());
+    assert_eq!(salvage::from_store(state.store(), &*copy).unwrap().keys, ["a"]);
+    let copy = State::open(copy, &StateConfig::default()).unwrap();
+    assert_eq!((copy.store().revision(), copy.store().current_keys()), (2502, 2500));
+}
+
+#[test]
+fn salvage_fails_if_no_key_is_intact() {
+    let (bolt, _) = started_with([put("a", "SPOILED"), put("b", "SPOILED")], 1);
+    let error = salvaged(&bolt.snapshot(), &[]).err().unwrap();
+    assert_eq!(error.to_string(), "none of the 2 keys can be read");
+}
+
+#[test]
+fn salvage_never_leaves_out_a_user() {
+    let disk = MemDisk::new();
+    let mut batch = Batch::new();
+    batch.put(Bucket::AuthUsers, &b"root"[..], "SPOILED".repeat(500).into());
+    new_file(&disk).commit(&mut batch).unwrap();
+    spoil(&disk, Path::new("/db"));
+    let error = salvaged(&open_read_only(&disk, Path::new("/db")).unwrap(), &[]).err().unwrap();
+    assert!(error.to_string().contains("`authUsers` cannot be left out"), "{error}");
 }

@@ -38,3 +38,25 @@ fn a_range_has_the_right_versions_wherever_they_lie_and_however_it_is_cut() {
         assert!(got.eq(newest.values().cloned()), "in pieces of {piece}");
     }
 }
+
+/// A start sorts 131,072 changes at a time, and merges each later batch into the existing index.
+#[test]
+fn a_restart_finds_the_versions_of_a_long_history() {
+    let mut world = World::new();
+    let mut rng = Rng(7);
+    let mut batch = world.writer.begin();
+    for _ in 0..150 {
+        batch.txn_begin();
+        for group in 0..1000 {
+            let key = format!("{group}/{}", rng.below(100));
+            batch.put(&mut world.leases, key.as_bytes(), b"", 0);
+        }
+        batch.txn_end();
+    }
+    batch.finish();
+    world.commit();
+    let list = |world: &World| world.store.range(&all()).unwrap().into_bytes().unwrap();
+    let before = list(&world);
+    world.reopen().unwrap();
+    assert!(list(&world) == before);
+}

@@ -86,3 +86,19 @@ fn an_answer_goes_on_from_the_newest_root() {
     batch.finish();
     assert!(!one.renew(&world.store), "its version may go now");
 }
+
+#[test]
+fn a_reply_with_one_key_outlives_the_compaction_of_its_version() {
+    let mut world = World::new();
+    overwrite(&mut world, 0);
+    let request = RangeRequest { key: "007".into(), ..RangeRequest::default() };
+    let expected = world.store.range(&request).unwrap().into_bytes().unwrap();
+    let mut reply = world.store.range(&request).unwrap();
+    overwrite(&mut world, 1);
+    world.compact_now();
+    world.compact_all(1000);
+    world.commit();
+    assert!(!reply.renew(&world.store));
+    reply.detach().unwrap();
+    assert_eq!(reply.into_bytes().unwrap(), expected);
+}

@@ -3,6 +3,7 @@
 mod headers;
 mod model;
 mod overflow;
+mod overtaken;
 mod world;
 
 use std::cell::{Cell, RefCell};
