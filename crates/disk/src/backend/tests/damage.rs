@@ -21,7 +21,15 @@ fn look(bytes: &[u8]) -> bool {
             let _ = rows.seek(b"k001");
         }
     }
-    match Bolt::open(Arc::new(disk), db(), OPTIONS) {
+    // Checksums would refuse most files before the checks of their structure run.
+    let unchecked = disk.crash(Crash::KeepAll);
+    write(unchecked, Options { checks: Checks::Off, ..OPTIONS });
+    write(disk, OPTIONS)
+}
+
+/// Opens, changes and shrinks a database. Returns whether it could be opened.
+fn write(disk: MemDisk, options: Options) -> bool {
+    match Bolt::open(Arc::new(disk), db(), options) {
         Err(e) => {
             assert_ne!(e.kind(), std::io::ErrorKind::ResourceBusy);
             false
@@ -104,4 +112,20 @@ fn without_a_valid_meta_page_the_error_says_so() {
     let error = open_read_only(&disk, db()).err().unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
     assert!(error.to_string().contains("page 1: no valid meta"), "{error}");
+}
+
+/// A crash while the file shrinks can leave the high-water mark beyond the end of the file.
+#[test]
+fn a_file_that_lacks_only_free_pages_is_extended() {
+    let disk = MemDisk::new();
+    let mut model = Model::new();
+    open(&disk).commit(&mut random_batch(&mut Dice(1), &mut model, 100)).unwrap();
+    let file = disk.open(db(), Open::Write).unwrap();
+    let mut meta = crate::backend::meta::Meta::read(&*file).unwrap();
+    file.set_len(meta.len()).unwrap();
+    meta.high += 3;
+    let slot = meta.txid % 2;
+    file.write_at(&meta.page(slot), slot * 4096).unwrap();
+    assert_same(&open(&disk).snapshot(), &model);
+    assert_eq!(file.len().unwrap(), meta.len());
 }

@@ -66,3 +66,17 @@ fn a_torn_tail_does_not_return_after_a_failed_cut() {
         },
     );
 }
+
+#[test]
+fn a_short_segment_opens_on_a_full_disk_and_is_not_padded() {
+    let disk = disk();
+    let mut wal = create(&disk);
+    fill(&mut wal, 1..=2, 10);
+    wal.tail().file.set_len(512).unwrap();
+    drop(wal);
+    disk.set_capacity(Some(disk.used()));
+    let (mut wal, _) = open(&disk).unwrap();
+    fill(&mut wal, 3..=3, 10);
+    assert_eq!(wal.tail().file.len().unwrap(), 512);
+    assert_eq!(indexes(&open(&disk.crash(Crash::LoseAll)).unwrap().1), [1, 2, 3]);
+}
