@@ -149,6 +149,23 @@ func TestWipedDisk(t *testing.T) {
 	}
 }
 
+// TestMemberOnAnOlderCopyEnds: the member has acknowledged entries that the copy of its directory lacks.
+func TestMemberOnAnOlderCopyEnds(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"}, "--election-timeout=5000")
+	c.lead(t, 0)
+	s, older := c.members[1], filepath.Join(t.TempDir(), "older")
+	s.Pause(t)
+	fine(t, os.CopyFS(older, os.DirFS(s.Dir)))
+	fine(t, s.cmd.Process.Signal(syscall.SIGCONT))
+	// With two members, the put needs the acknowledgement. Only this leader knows of it, and must not step down.
+	putAll(t, c.clientExcept(t, 1), "a=acknowledged")
+	s.Stop(t, syscall.SIGKILL)
+	fine(t, os.RemoveAll(s.Dir))
+	fine(t, os.Rename(older, s.Dir))
+	endsWith(t, s, "has lost acknowledged entries")
+}
+
 // TestWatchesOutliveLeader kills the leader under watches that ask for one, as those of Kubernetes do: they go on at
 // the other members, which have no leader yet.
 func TestWatchesOutliveLeader(t *testing.T) {
@@ -292,6 +309,33 @@ func TestFullDiskOfOneMember(t *testing.T) {
 			l.end(t, c)
 		})
 	}
+}
+
+// TestSnapshotOntoAFullDisk: the member keeps running, and catches up when there is room.
+func TestSnapshotOntoAFullDisk(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, []string{"etch", "etch", "etch"}, "--snapshot-count=5", "--snapshot-catchup-entries=1")
+	small := c.members[0]
+	wrapper, holder := smallDisk(t, small.Dir, 160)
+	small.Wrapper = wrapper
+	c.start(t)
+	small.Stop(t, syscall.SIGTERM)
+	c.leader(t, 0)
+	putMegabytes(t, c.clientExcept(t, 0), 12)
+	// The compaction waits for a commit, which saves a raft snapshot. A restart drops the entries before the snapshot.
+	for i, s := range c.members[1:] {
+		c.leader(t, 0)
+		ok[*clientv3.CompactResponse](t)(newClient(t, s).Compact(timeout(), int64(2+i), clientv3.WithCompactPhysical()))
+		s.Restart(t, syscall.SIGTERM)
+	}
+	filler := fmt.Sprintf("/proc/%d/root%s/filler", holder, small.Dir)
+	fill(t, filler)
+	fine(t, os.Truncate(filler, ok[os.FileInfo](t)(os.Stat(filler)).Size()-4<<20))
+	small.Launch(t)
+	small.says(t, "snapshot", "No space left on device")
+	fine(t, os.Remove(filler))
+	small.says(t, readyLine)
+	c.agree(t)
 }
 
 // fill leaves no room on a disk.

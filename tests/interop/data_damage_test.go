@@ -287,3 +287,34 @@ func TestDamageBeforeTheNewestSnapshot(t *testing.T) {
 	fine(t, os.Remove(s.Dir+"/member/snap/db"))
 	runWithInput(t, s, "utl doctor "+s.Dir, "", 3, "the log is unreadable")
 }
+
+// TestMarkedDataIsNotServed: without --auto-join, the member starts only after the operator has deleted the marker.
+func TestMarkedDataIsNotServed(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	putAll(t, newClient(t, s), "a=kept")
+	s.Stop(t, syscall.SIGTERM)
+	marker := s.Dir + "/member/replace"
+	fine(t, os.WriteFile(marker, []byte("entries are lost"), 0o600))
+	endsWith(t, s, "marked as damaged: entries are lost")
+	logs(t, s.Log, "delete "+marker)
+	fine(t, os.Remove(marker))
+	s.Start(t)
+	runWithInput(t, s, "ctl get a", "", 0, "kept")
+}
+
+// TestSingleMemberEndsIfItsLogNeedsDamagedData: no other member can apply the entry, so waiting would not help.
+func TestSingleMemberEndsIfItsLogNeedsDamagedData(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch", "--backend-batch-interval=1h")
+	putPrecious(t, newClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	before := ok[[]byte](t)(os.ReadFile(databaseOf(s)))
+	s.Start(t)
+	isSame := clientv3.Compare(clientv3.Value("k/precious"), "=", preciousValue)
+	ok[*clientv3.TxnResponse](t)(newClient(t, s).Txn(timeout()).If(isSame).Then(clientv3.OpPut("later", "1")).Commit())
+	s.Stop(t, syscall.SIGKILL)
+	fine(t, os.WriteFile(databaseOf(s), bytes.ReplaceAll(before, []byte("balance=1"), []byte("balance=9")), 0o600))
+	endsWith(t, s, "a write needs a damaged part of the database")
+	runWithInput(t, s, "utl salvage "+s.Dir+" "+filepath.Join(t.TempDir(), "db"), "", 0, "which depends on a damaged key")
+}

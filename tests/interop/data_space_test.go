@@ -83,3 +83,18 @@ func TestIdleMemberReturnsDiskSpace(t *testing.T) {
 	s.Restart(t, syscall.SIGKILL)
 	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
 }
+
+// TestStartDefragmentsAboveTheThreshold: etcd writes the file, because etch would shrink the file while it runs.
+func TestStartDefragmentsAboveTheThreshold(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etcd", "--bootstrap-defrag-threshold-megabytes=4")
+	client := newClient(t, s)
+	putMegabytes(t, client, 12)
+	revision := putAll(t, client, "large=small")
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+	s.Stop(t, syscall.SIGTERM)
+	s.Program = "etch"
+	s.Start(t)
+	s.says(t, "finished defragmenting directory", ` kB"`)
+	runWithInput(t, s, "ctl get large", "", 0, "small")
+}
