@@ -28,7 +28,7 @@ pub(crate) struct WalWrites {
     /// `Ready`.
     persisted_ready: u64,
     /// A hard state in which only the commit index has changed. It needs no sync of its own: it goes with the next
-    /// write, or alone before a commit of the B+tree.
+    /// write, or alone before a raft snapshot, a change of members or a stop.
     unwritten_state: Option<HardState>,
     durable_commit: u64,
     durable_term: u64,
