@@ -105,14 +105,41 @@ func TestRestoredFromDifferentData(t *testing.T) {
 				}
 			}
 			c.start(t)
-			client := c.client(t)
-			until(t, "an alarm", func() error {
-				r, err := client.AlarmList(timeout())
-				if err == nil && (len(r.Alarms) != 1 || r.Alarms[0].Alarm != pb.AlarmType_CORRUPT) {
-					err = fmt.Errorf("%v\n%s", r.Alarms, c.members[0].Log.Tail())
-				}
-				return err
+			c.awaitCorruptAlarm(t)
+		})
+	}
+}
+
+func (c *cluster) awaitCorruptAlarm(t testing.TB) {
+	t.Helper()
+	client := c.client(t)
+	until(t, "an alarm", func() error {
+		r, err := client.AlarmList(timeout())
+		if err == nil && (len(r.Alarms) != 1 || r.Alarms[0].Alarm != pb.AlarmType_CORRUPT) {
+			err = fmt.Errorf("%v\n%s", r.Alarms, c.members[0].Log.Tail())
+		}
+		return err
+	})
+}
+
+// TestRestoredMemberWithTheSameRevision: a client creates a key that only the restored member already has, so that all
+// members reach the same revision.
+func TestRestoredMemberWithTheSameRevision(t *testing.T) {
+	t.Parallel()
+	backup := backupWith(t, "etch", "restored")
+	for _, program := range []string{"etch", "etcd"} {
+		t.Run(program, func(t *testing.T) {
+			t.Parallel()
+			c := restoredCluster(t, []string{"etch", "etch", program}, "", "", backup)
+			c.members[0].Launch(t)
+			c.members[1].Start(t)
+			client := newClient(t, c.members[1])
+			retried(t, "creating the key", func() (*clientv3.TxnResponse, error) {
+				isAbsent := clientv3.Compare(clientv3.CreateRevision("a"), "=", 0)
+				return client.Txn(timeout()).If(isAbsent).Then(clientv3.OpPut("a", "default")).Commit()
 			})
+			c.members[2].Launch(t)
+			c.awaitCorruptAlarm(t)
 		})
 	}
 }

@@ -155,8 +155,10 @@ pub fn compare(witnesses: &Witnesses, ours: &HashKv, answers: &[MemberHash]) -> 
 /// This member's revisions around the request for another member's hash.
 #[derive(Clone, Copy, Debug)]
 pub struct Revisions {
-    /// Whether this member had no keys when the cluster was created.
-    pub began_empty: bool,
+    /// Whether this member began without keys, and the other member runs this check too. If the
+    /// other member began with keys, it raises the alarm itself. Otherwise different hashes come
+    /// from later damage, for which the other checks name the member.
+    pub leaves_hashes_to_peer: bool,
     /// The revision at the start of the process.
     pub start: i64,
     /// This member's revision before the other member made a linearizable read. Both members hash
@@ -179,17 +181,14 @@ pub enum DataMatch {
 
 /// Whether two members began with the same keys. Equal hashes are not enough: one member's history may be the beginning
 /// of the other's. That shows in their revisions while nothing is written, and in the hashes from the first write on.
-///
-/// If this member began empty, an equal revision shows that the other member began empty too. Different hashes then
-/// come from later damage, for which the other checks name the member.
 pub fn compare_initial_data(revisions: Revisions, ours: &HashKv, theirs: &PeerHash) -> DataMatch {
-    let Revisions { began_empty, start, before, after } = revisions;
+    let Revisions { leaves_hashes_to_peer, start, before, after } = revisions;
     if !(before..=after).contains(&theirs.current_revision) {
         DataMatch::Different
-    } else if began_empty && before == after {
+    } else if leaves_hashes_to_peer && before == after {
         DataMatch::Equal
     } else if theirs.contradicts(ours) {
-        if began_empty { DataMatch::Unknown } else { DataMatch::Different }
+        if leaves_hashes_to_peer { DataMatch::Unknown } else { DataMatch::Different }
     } else if theirs.is_comparable_to(ours) && (before == after || before > start) {
         DataMatch::Equal
     } else {
@@ -284,7 +283,7 @@ mod tests {
             ("a shorter history", (9, 9), (2, 8, 4), DataMatch::Different),
         ] {
             let theirs = PeerHash { hash, compact_revision, current_revision };
-            let revisions = Revisions { began_empty: false, start: 9, before, after };
+            let revisions = Revisions { leaves_hashes_to_peer: false, start: 9, before, after };
             assert_eq!(
                 compare_initial_data(revisions, &ours(1, before, 5), &theirs),
                 found,
@@ -302,7 +301,7 @@ mod tests {
             ("the other member was restored", 9, (2, 10), DataMatch::Different),
         ] {
             let theirs = PeerHash { hash, compact_revision: 5, current_revision };
-            let revisions = Revisions { began_empty: true, start: 1, before: 9, after };
+            let revisions = Revisions { leaves_hashes_to_peer: true, start: 1, before: 9, after };
             assert_eq!(compare_initial_data(revisions, &ours(1, 9, 5), &theirs), found, "{case}");
         }
     }

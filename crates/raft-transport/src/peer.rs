@@ -239,6 +239,11 @@ impl Peer {
         }
     }
 
+    /// Whether the last response came from etch 0.3.0 or later. etcd announces nothing.
+    pub(crate) fn is_recent_etch(&self) -> bool {
+        self.has_announced_terms.load(Relaxed)
+    }
+
     /// Whether the peer's `message` stream was opened by etcd.
     pub(crate) fn is_etcd(&self) -> bool {
         lock(&self.channels).messages.as_ref().is_some_and(|stream| stream.is_etcd)

@@ -289,6 +289,11 @@ impl Transport {
         self.peer(member).is_some_and(|peer| peer.avoids_leadership())
     }
 
+    /// Whether `member` is known to run etch 0.3.0 or later.
+    pub fn is_recent_etch(&self, member: u64) -> bool {
+        self.peer(member).is_some_and(|peer| peer.is_recent_etch())
+    }
+
     /// Whether `member` is known to run etcd.
     pub fn is_etcd(&self, member: u64) -> bool {
         self.peer(member).is_some_and(|peer| peer.is_etcd())

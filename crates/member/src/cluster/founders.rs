@@ -164,7 +164,7 @@ impl Comparer<'_> {
     async fn step(&mut self, id: u64, pending: &mut PendingComparison) -> bool {
         let member = self.member;
         let Some((urls, before)) = self.synchronize(id).await else { return false };
-        let found = self.compare(&urls, before).await;
+        let found = self.compare(id, &urls, before).await;
         let peer = format!("{id:x}");
         let log = &member.log;
         match found {
@@ -210,7 +210,12 @@ impl Comparer<'_> {
 
     /// Compares the hashes at revision `before`. Returns the result and the other member's revision
     /// as text for the log. `None` if a step has failed.
-    async fn compare(&mut self, urls: &[String], before: i64) -> Option<(DataMatch, String)> {
+    async fn compare(
+        &mut self,
+        id: u64,
+        urls: &[String],
+        before: i64,
+    ) -> Option<(DataMatch, String)> {
         let member = self.member;
         let theirs = match (HashClient { time: HASH_TIMEOUT, ..hash_client(member) })
             .fetch(urls, before)
@@ -224,7 +229,7 @@ impl Comparer<'_> {
         };
         member.linearize().await.ok()?;
         let revisions = Revisions {
-            began_empty: self.began_empty,
+            leaves_hashes_to_peer: self.began_empty && member.peers.transport.is_recent_etch(id),
             start: self.start,
             before,
             after: member.store.revision(),
