@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -312,4 +313,18 @@ func TestMemberUpdateRefusesBadURLs(t *testing.T) {
 		}
 	}
 	c.caughtUp(t, 1)
+}
+
+// TestRemovedMemberExitsWithoutItsData: a script removes a member and deletes its data at once, as the log advises.
+func TestRemovedMemberExitsWithoutItsData(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"}, "--strict-reconfig-check=false")
+	removed := c.members[2]
+	_, err := newClient(t, c.members[0]).MemberRemove(t.Context(), c.id(t, 2))
+	fine(t, err)
+	removed.says(t, "data-dir used by this member must be removed")
+	fine(t, os.Rename(removed.Dir+"/member", removed.Dir+"/deleted"))
+	if status := removed.AwaitExit(t); status != 0 {
+		t.Errorf("exit status %d\n%s", status, removed.Log.Tail())
+	}
 }

@@ -56,9 +56,14 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     if lifecycle.wait(Duration::MAX, |p| p.is_ready || p.is_halted).is_ready {
         let _ = notify::ready();
     }
-    let end = lifecycle.wait_for_end();
+    let mut end = lifecycle.wait_for_end();
     if end.is_err() && lifecycle.progress().has_lost_files {
-        wait_for_signal(&lifecycle, &log);
+        // An operator may delete the data of a removed member before the member has stopped.
+        if lifecycle.progress().is_removed {
+            end = Ok(End::Removed);
+        } else {
+            wait_for_signal(&lifecycle, &log);
+        }
     }
     // A signal or an abort ends the process without returning to `main`.
     log.flush();
