@@ -58,6 +58,8 @@ class Runner:
         pattern = '/'.join(f'^{part}$' for part in test.name.split('/'))
         variables = {name: value for name, value in os.environ.items() if not name.startswith(('ETCD', 'ETCH'))}
         variables |= {'UPSTREAM_SERVER': str(self.root / 'bin/etcd'), 'RESULTS_DIR': str(self.logs)}
+        # Adds the output of the servers to the output of the test.
+        variables['EXPECT_DEBUG'] = 'true'
         with tempfile.TemporaryDirectory(dir=self.root / 'tests') as directory:
             ran = subprocess.run(
                 [*ISOLATED, test.executable, '-test.v', f'-test.run={pattern}', f'-test.timeout={timeout}s'],
@@ -87,10 +89,10 @@ class Runner:
         runs = [(name, number) for number in range(1, rounds + 1) for name in selected]
         with ThreadPoolExecutor(jobs) as pool:
             checked = list(pool.map(lambda run: self.check(*run), runs))
-        problems = suite_problems(list(self.tests), selected, self.expected) + [why for _, why in checked if why]
+        counts = Counter(result for result, _ in checked)
+        problems = suite_problems(list(self.tests), set(counts), self.expected) + [why for _, why in checked if why]
         for why in problems:
             print('UNEXPECTED:', why)
-        counts = Counter(result for result, _ in checked)
         print(f'{self.suite}:', ', '.join(f'{result} {counts[result]}' for result in Result))
         # .ci/count.py reads this line, in which expected failures do not count.
         print(f'{checked.count((Result.PASS, None))} passed, {len(problems)} failed')

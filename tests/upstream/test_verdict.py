@@ -47,6 +47,7 @@ class Verdicts(unittest.TestCase):
             (0, 'testing: warning: no tests to run\nPASS\n', 'broken'), (137, '', 'broken'),
             (2, FAIL + 'panic: runtime error', 'broken'), (2, 'panic: test timed out after 10m0s', 'timeout'),
             (1, PASS, 'broken'), (1, PASS + LEAKED_GOROUTINES, 'pass'),
+            (0, "etcd (m1) (7): thread 'node' panicked at src/node.rs:1:1:\n" + PASS, 'broken'),
         ]:
             self.assertEqual(read_result('e2e', 'TestA', status, output), result, output)
 
@@ -58,15 +59,22 @@ class Verdicts(unittest.TestCase):
             self.assertEqual(read_result(suite, 'TestA', 0, output + PASS), result, output)
 
     def test_a_test_that_is_not_listed_must_pass(self) -> None:
-        self.assertEqual(accepted(), {'pass', 'no-server'})
+        self.assertEqual(accepted(), {'pass'})
 
     def test_a_listed_test_must_have_the_listed_result_and_output(self) -> None:
         for result in 'fail', 'skip', 'timeout':
             self.assertEqual(accepted('known', TestA=Expectation(result, 'reason', 'known')), {result})
             self.assertEqual(accepted('other', TestA=Expectation(result, 'reason', 'known')), set())
 
+    def test_an_expected_failure_does_not_hide_the_failure_of_another_subtest(self) -> None:
+        expected = Expectation('fail', 'reason', 'known')
+        for second, results in ('known', {'fail'}), ('other', set()):
+            output = (f'=== RUN   TestA\n=== RUN   TestA/b\nknown\n=== RUN   TestA/c\n{second}\n{FAIL}'
+                      '    --- FAIL: TestA/b (0.00s)\n    --- FAIL: TestA/c (0.00s)\n')
+            self.assertEqual(accepted(output, TestA=expected), results)
+
     def test_a_test_that_depends_on_timing_may_fail_but_must_finish(self) -> None:
-        self.assertEqual(accepted(TestA=Expectation('timing', 'reason')), {'pass', 'no-server', 'fail'})
+        self.assertEqual(accepted(TestA=Expectation('timing', 'reason')), {'pass', 'fail'})
 
     def test_a_listed_test_must_exist(self) -> None:
         self.assertEqual(accepted(TestRemoved=Expectation('fail', 'reason')), set())
@@ -86,6 +94,6 @@ class Verdicts(unittest.TestCase):
 
     def test_the_list_is_valid(self) -> None:
         self.assertLessEqual(set(read_expectations((suites.HERE / 'expected.toml').read_text())), set(suites.SUITES))
-        for entry in 'tests = ["A", "A"]\nresult = "fail"', 'tests = ["A"]\nresult = "broken"':
+        for tests, result in (['A', 'A'], 'skip'), (['A'], 'broken'), (['A'], 'timing'):
             with self.assertRaises(ValueError):
-                read_expectations(f'[[e2e]]\nreason = "r"\n{entry}')
+                read_expectations(f'[[e2e]]\nreason = "r"\ntests = {tests}\nresult = "{result}"')

@@ -9,6 +9,8 @@ from enum import StrEnum
 # The robustness suite also passes if it has left out a validation, for example because it found no log entries.
 VALIDATIONS = ('Linearization success', 'Watch validation success', 'Serializable validation success')
 SERVER_STARTED = 'starting the server under test:'
+# etcd's suites ignore the exit status of a server, and would take a panic for a crash that they have caused.
+SERVER_PANICKED = re.compile(r"thread '.*panicked at")
 # etcd's TestMain makes this check for a whole suite. It fails after a single test that does not wait for its server.
 LEAKED_GOROUTINES = 'Unexpected goroutines running after all test(s)'
 
@@ -18,7 +20,7 @@ class Result(StrEnum):
     FAIL = 'fail'
     SKIP = 'skip'
     TIMEOUT = 'timeout'
-    # The process has crashed, or has not run the test.
+    # The test or a server has crashed, or the test has not run.
     BROKEN = 'broken'
     # A test of Kubernetes has passed without starting a server, and so says nothing about the server.
     NO_SERVER = 'no-server'
@@ -48,6 +50,8 @@ def read_expectations(text: str) -> dict[str, dict[str, Expectation]]:
             for name in entry.pop('tests'):
                 if name in tests or entry['result'] not in ('fail', 'skip', 'timeout', 'timing'):
                     raise ValueError(f'{name} is listed twice, or with an unknown result')
+                if entry['result'] != 'skip' and not entry.get('output'):
+                    raise ValueError(f'{name} is listed without the output of its failure')
                 tests[name] = Expectation(**entry)
     return suites
 
@@ -56,6 +60,8 @@ def read_result(suite: str, name: str, status: int, output: str) -> Result:
     """Returns the result of the test `name`, given the exit status and the verbose output of its process."""
     results = {test: result for result, test in re.findall(r'--- (PASS|FAIL|SKIP): (\S+) \(', output)}
     subtests = {result for test, result in results.items() if test.startswith(f'{name}/')}
+    if SERVER_PANICKED.search(output):
+        return Result.BROKEN
     if 'panic: test timed out' in output:
         return Result.TIMEOUT
     if name not in results or status not in (0, 1):
@@ -87,6 +93,15 @@ def attempts(run: Callable[[], Outcome]) -> list[Outcome]:
     return [first, run()] if has_only_set_up_failed(first) else [first]
 
 
+def failures(output: str) -> list[str]:
+    """Returns the output of each failed test that has no failed subtest, or the whole output if no test has failed."""
+    failed = re.findall(r'--- FAIL: (\S+) \(', output)
+    leaves = [test for test in failed if not any(other.startswith(f'{test}/') for other in failed)]
+    parts = re.split(r'=== (?:RUN|CONT|NAME) +(\S+)$', output, flags=re.MULTILINE)
+    sections = list(zip(parts[1::2], parts[2::2], strict=True))
+    return [''.join(text for test, text in sections if test == leaf) for leaf in leaves] or [output]
+
+
 def problem(outcome: Outcome, expected: Expectation | None) -> str | None:
     """Says why the outcome fails the suite, if it does."""
     if expected is None:
@@ -95,12 +110,12 @@ def problem(outcome: Outcome, expected: Expectation | None) -> str | None:
         return None
     if outcome.result != (Result.FAIL if expected.result == 'timing' else expected.result):
         return f'expected.toml lists the test as "{expected.result}"'
-    if not re.search(expected.output, outcome.output):
+    if not all(re.search(expected.output, text) for text in failures(outcome.output)):
         return f'the output does not match "{expected.output}"'
     return None
 
 
-def suite_problems(existing: list[str], selected: list[str], expected: dict[str, Expectation]) -> list[str]:
+def suite_problems(existing: list[str], results: set[Result], expected: dict[str, Expectation]) -> list[str]:
     """Returns the problems that belong to no run of a test."""
     stale = [f'expected.toml lists {name}, which does not exist' for name in expected if name not in existing]
-    return stale + ([] if selected else ['no test has run'])
+    return stale + ([] if results - {Result.NO_SERVER} else ['no test has started a server'])
