@@ -51,7 +51,8 @@ func TestCtlMirror(t *testing.T) {
 	source = rootOf(t, from)
 	copied = rootOf(t, to)
 
-	l := live(t, from, linkTo(t, "etcdctl"), nil, "make-mirror", to.Endpoint(), "--prefix=p/", "--dest-prefix=q/", "--user=reader", "--dest-user=writer", "--max-txn-ops=5")
+	l := live(t, from, linkTo(t, "etcdctl"), nil, "make-mirror", to.Endpoint(), "--prefix=p/", "--dest-prefix=q/", "--user=reader", "--dest-user=writer", "--max-txn-ops=5",
+		fmt.Sprint("--dial-timeout=", patience))
 	// As etcdctl asks: for the destination's password first.
 	l.say("writer\nreader\n")
 	same := func() (bool, string) {
