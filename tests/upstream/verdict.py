@@ -10,7 +10,7 @@ from enum import StrEnum
 VALIDATIONS = ('Linearization success', 'Watch validation success', 'Serializable validation success')
 SERVER_STARTED = 'starting the server under test:'
 # etcd's suites ignore the exit status of a server, and would take a panic for a crash that they have caused.
-SERVER_PANICKED = re.compile(r"thread '.*panicked at")
+SERVER_PANICKED = ' panicked at '
 # etcd's TestMain makes this check for a whole suite. It fails after a single test that does not wait for its server.
 LEAKED_GOROUTINES = 'Unexpected goroutines running after all test(s)'
 
@@ -60,7 +60,7 @@ def read_result(suite: str, name: str, status: int, output: str) -> Result:
     """Returns the result of the test `name`, given the exit status and the verbose output of its process."""
     results = {test: result for result, test in re.findall(r'--- (PASS|FAIL|SKIP): (\S+) \(', output)}
     subtests = {result for test, result in results.items() if test.startswith(f'{name}/')}
-    if SERVER_PANICKED.search(output):
+    if SERVER_PANICKED in output:
         return Result.BROKEN
     if 'panic: test timed out' in output:
         return Result.TIMEOUT
