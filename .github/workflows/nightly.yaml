@@ -37,7 +37,7 @@ jobs:
           name: ${{ matrix.part }}
           command: .ci/nightly ${{ matrix.part }}
 
-  # A release calls this workflow too, and must not depend on random seeds.
+  # A release calls this workflow too, but does not wait for this long search with new seeds.
   soak:
     if: github.workflow == 'nightly'
     runs-on: ubuntu-24.04

@@ -30,6 +30,10 @@ runs:
       run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring
     - shell: bash
       run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ${{ inputs.command }}
+    # The upload does not run as root, and etcd's robustness suite creates private directories.
+    - if: failure()
+      shell: bash
+      run: sudo chmod -R a+rX target
     - if: failure()
       uses: actions/upload-artifact@v4
       with:
