@@ -39,6 +39,30 @@ def source(name: str, module: Path = HERE) -> Path:
     return Path(json.loads(go('mod', 'download', '-json', name, module=module))['Dir'])
 
 
+def copy_module(name: str, copy: Path) -> str:
+    """Copies a module, because Go cannot replace a file in its cache. Returns the flag that builds with the copy."""
+    shutil.rmtree(copy, ignore_errors=True)
+    subprocess.check_call(['cp', '-r', '--no-preserve=mode', source(name), copy])
+    for suffix in '.mod', '.sum':
+        shutil.copy(HERE / f'go{suffix}', copy.with_suffix(suffix))
+    go('mod', 'edit', f'-replace={name}={copy}', copy.with_suffix('.mod'))
+    return f'-modfile={copy.with_suffix(".mod")}'
+
+
+def repair_proxy(build: Path) -> str:
+    """Enlarges the error queue of the suite's proxy between members, and returns the flag that builds with that proxy.
+
+    Nobody reads the queue. After 16 connections to a member that is down, the proxy would never forward again.
+    """
+    flag = copy_module('go.etcd.io/etcd/pkg/v3', build / 'pkg')
+    file = build / 'pkg/proxy/server.go'
+    text, queue = file.read_text(), 'chan error, 16)'
+    if queue not in text:
+        raise OSError(f'{file} has changed: check whether repair_proxy is still needed')
+    file.write_text(text.replace(queue, 'chan error, 1<<16)'))
+    return flag
+
+
 def compile_tests(package: str, build: Path, *flags: str) -> Path:
     executable = build / f'{Path(package).name}.test'
     go('test', '-c', '-vet=off', '-ldflags=-s -w', *flags, '-o', executable, package)
@@ -54,7 +78,8 @@ def etcd_tests(suite: str, build: Path, root: Path) -> dict[str, Test]:
     # The tests look for these files at their places in etcd's repository.
     (root / 'tests/fixtures').symlink_to(source(ETCD) / 'fixtures')
     shutil.copy(source('go.etcd.io/etcd/v3', INTEROP) / 'etcd.conf.yml.sample', root)
-    executable = compile_tests(f'{ETCD}/{suite}', build, '-tags=e2e')
+    flags = [repair_proxy(build)] if suite == 'robustness' else []
+    executable = compile_tests(f'{ETCD}/{suite}', build, '-tags=e2e', *flags)
     if suite == 'robustness':
         (root / 'bin/etcd').rename(root / 'bin/server')
         go('build', '-o', root / 'bin/etcd', './failpoints')
@@ -68,17 +93,12 @@ def etcd_tests(suite: str, build: Path, root: Path) -> dict[str, Test]:
 
 
 def kubernetes_tests(build: Path) -> dict[str, Test]:
-    # Go cannot replace a file in its module cache, so the tests are built from a copy of the module.
     copy = build / 'apiserver'
-    shutil.rmtree(copy, ignore_errors=True)
-    subprocess.check_call(['cp', '-r', '--no-preserve=mode', source(KUBERNETES), copy])
+    flag = copy_module(KUBERNETES, copy)
     shutil.copy(HERE / 'testserver/server.go', copy / 'pkg/storage/etcd3/testserver/test_server.go')
-    for file in 'go.mod', 'go.sum':
-        shutil.copy(HERE / file, build)
-    go('mod', 'edit', f'-replace={KUBERNETES}={copy}', build / 'go.mod')
     tests: dict[str, Test] = {}
     for package in KUBERNETES_PACKAGES:
-        executable = compile_tests(f'{KUBERNETES}/pkg/{package}', build, f'-modfile={build}/go.mod')
+        executable = compile_tests(f'{KUBERNETES}/pkg/{package}', build, flag)
         tests |= {f'{executable.stem}/{name}': Test(executable, name) for name in list_tests(executable)}
     return tests
 
