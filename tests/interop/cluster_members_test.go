@@ -328,3 +328,18 @@ func TestRemovedMemberExitsWithoutItsData(t *testing.T) {
 		t.Errorf("exit status %d\n%s", status, removed.Log.Tail())
 	}
 }
+
+// TestJoinWithAnUnreachablePeerURL: a firewall blocks the connections to a new member, but not those from the member.
+func TestJoinWithAnUnreachablePeerURL(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"etcd", "etch"} {
+		t.Run(program, func(t *testing.T) {
+			t.Parallel()
+			c := runCluster(t, []string{program, program})
+			c.args = append(c.args, fmt.Sprint("--listen-peer-urls=http://127.0.0.1:", freePort(t)))
+			c.enter(t, c.place(t, program), program, false)
+			client := newClient(t, c.members[2])
+			until(t, "a put", func() error { _, err := client.Put(timeout(), "a", "1"); return err })
+		})
+	}
+}

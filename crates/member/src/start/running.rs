@@ -81,7 +81,10 @@ impl<'a> Stopped<'a> {
             transport.set_peer(row.id, row.peer_urls.clone());
         }
         for row in remotes.into_iter().filter(|row| row.id != us) {
-            transport.add_remote(row.id, row.peer_urls);
+            transport.add_remote(row.id, row.peer_urls.clone());
+            // As in etcd, a joining member opens its streams at once. It then gets the log even if
+            // the leader cannot connect to its peer URL.
+            transport.set_peer(row.id, row.peer_urls);
         }
         let member = Arc::new(Member {
             identity,
