@@ -62,6 +62,7 @@ fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> anyhow::Result<
     let last = start.note.index() + summary.len();
     let invalid = |e: io::Error| anyhow!(files::invalid(&e).text);
     let members = Members::load(database).map_err(invalid)?;
+    let applied = offline::consistent_index(database).map_err(invalid)?;
     // Up to etcd 3.5, names are only in the log.
     let published = start.attributes(&summary, last);
     let name = |id| {
@@ -86,12 +87,9 @@ fn read(database: &Snapshot, wal_dir: &Path, snap_dir: &Path) -> anyhow::Result<
         ("Cluster ID", "clusterID", format!("{:x}", ids.cluster_id()).into()),
         ("Last term", "lastTerm", start.term(&summary, last).into()),
         ("Last index", "lastIndex", last.into()),
-        ("Commit index", "commitIndex", log.hard_state.commit().into()),
-        (
-            "Applied index",
-            "appliedIndex",
-            offline::consistent_index(database).map_err(invalid)?.into(),
-        ),
+        // After a crash, the WAL's commit index can be behind the database, which has only committed entries.
+        ("Commit index", "commitIndex", log.hard_state.commit().max(applied).into()),
+        ("Applied index", "appliedIndex", applied.into()),
         ("Revision", "revision", revision(database).map_err(invalid)?.into()),
         ("Members", "members", list.collect()),
     ])
