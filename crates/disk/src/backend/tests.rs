@@ -14,9 +14,11 @@ use crate::fs::{Disk, MemDisk, Open, RealDisk};
 mod checksums;
 mod cold;
 mod damage;
+mod faulty_disk;
 mod interop;
 mod replace;
 mod shrink;
+mod structure;
 mod threads;
 
 type Model = BTreeMap<(Bucket, Vec<u8>), Vec<u8>>;

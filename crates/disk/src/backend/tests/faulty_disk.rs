@@ -1,0 +1,123 @@
+//! Tests with failing reads, which [`MemDisk`] does not simulate.
+
+use std::io;
+
+use super::*;
+use crate::backend::{DatabaseReader, Scrub};
+use crate::fs::{File, Mapping};
+
+#[derive(Clone, Copy)]
+enum ReadFault {
+    /// A read that includes the start of this page fails with this error number.
+    Page(u64, i32),
+    /// Each file seems empty.
+    EndOfFile,
+}
+
+/// A disk or a file whose reads have a fault. Mappings work, as if all pages were cached.
+struct Faulty<T>(T, ReadFault);
+
+impl Disk for Faulty<MemDisk> {
+    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(Faulty(self.0.open(path, how)?, self.1)))
+    }
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.0.list(dir)
+    }
+    fn exists(&self, path: &Path) -> bool {
+        self.0.exists(path)
+    }
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.0.create_dir_all(dir)
+    }
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.0.remove(path)
+    }
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.0.remove_dir_all(dir)
+    }
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.sync_dir(dir)
+    }
+}
+
+impl File for Faulty<Arc<dyn File>> {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        let bytes = offset..offset + buf.len() as u64;
+        match self.1 {
+            ReadFault::Page(id, errno) if bytes.contains(&(id * 4096)) => {
+                Err(io::Error::from_raw_os_error(errno))
+            }
+            ReadFault::Page(..) => self.0.read_at(buf, offset),
+            ReadFault::EndOfFile => Ok(0),
+        }
+    }
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_at(buf, offset)
+    }
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+    fn allocate(&self, from: u64, to: u64) -> io::Result<()> {
+        self.0.allocate(from, to)
+    }
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        self.0.is_at(path)
+    }
+    fn try_lock(&self) -> io::Result<bool> {
+        self.0.try_lock()
+    }
+    fn map(&self, len: u64) -> io::Result<Arc<dyn Mapping>> {
+        self.0.map(len)
+    }
+}
+
+#[test]
+fn a_scrub_reports_damage_only_for_a_bad_sector_in_a_used_page() {
+    let disk = MemDisk::new();
+    let mut batch = Batch::new();
+    batch.put(Bucket::Key, &b"a"[..], Bytes::from_static(b"1"));
+    open(&disk).commit(&mut batch).unwrap();
+    // The commit has freed page 3, the first root.
+    let used: Vec<_> = open(&disk).root().census.heads.within(0..5).collect();
+    assert_eq!(used, [2, 4]);
+    let eio = io::Error::from_raw_os_error(libc::EIO);
+    for (page, errno, error, damage) in [
+        (3, libc::EIO, None, vec![]),
+        (4, libc::EIO, None, vec![format!("db page 4: the disk cannot read it: {eio}")]),
+        (4, libc::ENOMEM, Some(libc::ENOMEM), vec![]),
+    ] {
+        let faulty = Faulty(disk.clone(), ReadFault::Page(page, errno));
+        let bolt = Bolt::open(Arc::new(faulty), db(), OPTIONS).unwrap();
+        let result = bolt.scrub(&mut Scrub::new(0), 1 << 20);
+        assert_eq!(result.err().map(|e| e.raw_os_error().unwrap()), error, "page {page}");
+        assert_eq!(bolt.damage().iter().map(ToString::to_string).collect::<Vec<_>>(), damage);
+    }
+}
+
+#[test]
+fn a_reader_fails_if_its_copy_ends_early() {
+    let disk = MemDisk::new();
+    let mut reader = DatabaseReader::new(open(&disk));
+    reader.copy_rest(&Faulty(disk, ReadFault::EndOfFile), Path::new("/")).unwrap();
+    assert_eq!(reader.read(&mut [0; 100]).unwrap_err().to_string(), "the database ended early");
+}
+
+#[test]
+fn a_path_that_cannot_be_looked_up_does_not_mean_that_the_file_was_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("db");
+    let bolt = Bolt::open(Arc::new(RealDisk::without_flush()), &path, OPTIONS).unwrap();
+    let cycle = dir.path().join("cycle");
+    std::os::unix::fs::symlink(&cycle, &cycle).unwrap();
+    assert_eq!(bolt.is_at(&cycle).unwrap_err().raw_os_error(), Some(libc::ELOOP));
+}
