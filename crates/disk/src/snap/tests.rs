@@ -180,3 +180,33 @@ fn databases_that_were_sent() {
     assert_eq!(snaps.release_dbs(10).unwrap(), [snaps.db_path(5)]);
     assert_eq!(disk.list(Path::new("/snap")).unwrap().len(), 3);
 }
+
+#[test]
+fn a_file_that_cannot_be_read_is_not_skipped_as_corrupt() {
+    let (disk, files) = disk();
+    files.save(&snapshot(1, 1)).unwrap();
+    let newest = files.dir().join(file_name(&snapshot(1, 2)));
+    disk.create_dir_all(&newest).unwrap();
+    let found = files.find(&[note(1, 1), note(1, 2)]);
+    assert!(matches!(&found, Err(SnapError::Io { path, .. }) if *path == newest), "{found:?}");
+}
+
+#[test]
+fn a_purge_names_the_file_that_it_cannot_remove() {
+    let (disk, files) = disk();
+    let [oldest, _] = [1, 2].map(|index| files.save(&snapshot(1, index)).unwrap());
+    disk.set_fault(Some(Fault { call: disk.calls(), kind: io::ErrorKind::Other, forever: false }));
+    let purged = files.purge(1);
+    assert!(matches!(&purged, Err(SnapError::Io { path, .. }) if *path == oldest), "{purged:?}");
+    assert_eq!(files.purge(1).unwrap(), [oldest]);
+}
+
+#[test]
+fn no_record_is_returned_if_the_caller_accepts_none() {
+    let (disk, files) = disk();
+    let dir = Path::new("/wal");
+    let options = wal::Options { segment_bytes: 8192, fill: 0, keep_cached: false };
+    wal::Wal::create(Arc::new(disk), dir, b"", options).unwrap();
+    assert_eq!(files.newest_record(dir, |_| Ok(true)).unwrap(), Some(note(0, 0)));
+    assert_eq!(files.newest_record(dir, |_| Ok(false)).unwrap(), None);
+}

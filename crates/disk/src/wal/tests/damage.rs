@@ -232,3 +232,47 @@ fn damage_before_the_last_segment_is_refused() {
     let first = refused(&|d| d.remove(&names[0].path).unwrap());
     assert!(matches!(first, WalError::NotFound { .. }), "{first}");
 }
+
+#[test]
+fn a_segment_that_vanishes_after_it_was_listed_is_a_gap() {
+    let temp = tempfile::tempdir().unwrap();
+    // A dangling link is listed, but cannot be opened.
+    std::os::unix::fs::symlink("purged", temp.path().join(segment::name(0, 0))).unwrap();
+    let found = Tail::new(temp.path(), 1).read(&crate::fs::RealDisk::new(), (1, 1), 1, usize::MAX);
+    assert!(matches!(found, Err(WalError::NotFound { index: 1, .. })), "{found:?}");
+}
+
+#[test]
+fn a_tail_stops_at_an_entry_that_skips_an_index_or_replaces_a_committed_entry() {
+    for index in [4, 2] {
+        let disk = disk();
+        let mut wal = create(&disk);
+        fill(&mut wal, 1..=2, 10);
+        wal.append(&Batch { entries: vec![entry(2, index, 10)], hard_state: None }).unwrap();
+        wal.sync().unwrap();
+        let mut reader = Tail::new(dir(), 1);
+        let mut next = || reader.read(&disk, (4, 2), 4, usize::MAX);
+        assert_eq!(next().unwrap(), [entry(1, 1, 10), entry(1, 2, 10)]);
+        if index == 4 {
+            assert!(matches!(next(), Err(WalError::NotFound { index: 3, .. })));
+        }
+    }
+}
+
+#[test]
+fn a_segment_that_is_truncated_during_a_read_ends_in_zeros() {
+    let file = MemDisk::new().open(Path::new("/segment"), Open::Create).unwrap();
+    file.write_at(b"abc", 0).unwrap();
+    let mut buffer = [7; 4];
+    window::read(&*file, &mut buffer, 1).unwrap();
+    assert_eq!(&buffer, b"bc\0\0");
+}
+
+#[test]
+fn a_number_of_more_than_ten_bytes_is_refused() {
+    let with_term_of = |len: usize| {
+        record::state(&[vec![0x08], vec![0xff; len - 1], vec![1, 0x10, 2, 0x18, 3]].concat())
+    };
+    assert_eq!(with_term_of(10), Some(HardState::of(u64::MAX, 2, 3)));
+    assert_eq!(with_term_of(11), None);
+}

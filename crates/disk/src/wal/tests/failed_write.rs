@@ -80,3 +80,37 @@ fn a_short_segment_opens_on_a_full_disk_and_is_not_padded() {
     assert_eq!(wal.tail().file.len().unwrap(), 512);
     assert_eq!(indexes(&open(&disk.crash(Crash::LoseAll)).unwrap().1), [1, 2, 3]);
 }
+
+#[test]
+fn a_short_segment_does_not_open_if_any_call_fails_for_another_reason_than_space() {
+    let first = disk();
+    create(&first).tail().file.set_len(512).unwrap();
+    let healthy = first.crash(Crash::KeepAll);
+    assert_eq!(open(&healthy).unwrap().0.tail().file.len().unwrap(), SMALL.segment_bytes);
+    for call in 0..healthy.calls() {
+        let disk = first.crash(Crash::KeepAll);
+        disk.set_fault(Some(Fault { call, kind: ErrorKind::Other, forever: false }));
+        assert!(matches!(open(&disk), Err(WalError::Io { .. })), "call {call}");
+    }
+}
+
+#[test]
+fn a_directory_of_another_user_is_replaced_only_if_it_is_empty() {
+    for (kind, is_empty, is_replaced) in [
+        (ErrorKind::PermissionDenied, true, true),
+        (ErrorKind::PermissionDenied, false, false),
+        (ErrorKind::Other, true, false),
+    ] {
+        let disk = disk();
+        disk.create_dir_all(dir()).unwrap();
+        let foreign = dir().join("foreign");
+        if !is_empty {
+            disk.open(&foreign, Open::Create).unwrap();
+        }
+        disk.set_fault(Some(Fault { call: disk.calls(), kind, forever: false }));
+        let created = Wal::create(Arc::new(disk.clone()), dir(), b"meta", SMALL);
+        assert_eq!(created.is_ok(), is_replaced, "{kind}, empty: {is_empty}");
+        assert_eq!(open(&disk.crash(Crash::LoseAll)).is_ok(), is_replaced);
+        assert_eq!(disk.exists(&foreign), !is_empty);
+    }
+}
