@@ -7,10 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etch_api::internal::{RequestKind, encode_entry};
 use etch_api::pb::etcdserverpb::compare::CompareTarget;
+use etch_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{
     Compare, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
+use etch_api::pb::mvccpb;
 use etch_api::pb::raftpb::Entry;
 use etch_api::{Error, KeyRange};
 use etch_disk::backend::{Backend, Batch, Bolt, Bucket, Checks, Options, Snapshot, open_read_only};
@@ -20,7 +22,10 @@ use prost::Message;
 use crate::members::{Member, key_of};
 use crate::mvcc::salvage::{self, Losses};
 use crate::mvcc::{Budget, Paging, ReadError, Revision};
+use crate::raise::{FIXED_RAISE, LastRaise};
 use crate::{State, StateConfig};
+
+mod invalid;
 
 fn put(key: &'static str, value: &'static str) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
@@ -197,4 +202,48 @@ fn salvage_never_leaves_out_a_user() {
     spoil(&disk, Path::new("/db"));
     let error = salvaged(&open_read_only(&disk, Path::new("/db")).unwrap(), &[]).err().unwrap();
     assert!(error.to_string().contains("`authUsers` cannot be left out"), "{error}");
+}
+
+/// Salvage commits after each 16 MiB.
+#[test]
+fn salvage_keeps_the_keys_of_all_its_batches() {
+    let (bolt, _) = started(&["SPOILED"], 1);
+    let entry = |index: u64| {
+        let value = vec![0; 1 << 20].into();
+        let put = PutRequest { key: index.to_string().into(), value, ..PutRequest::default() };
+        Entry::normal(1, index, encode_entry(index, RequestKind::Put, &put.encode_to_vec()))
+    };
+    let entries: Vec<_> = (2..19).map(entry).collect();
+    let (losses, copy) = salvaged(&bolt.snapshot(), &entries).unwrap();
+    assert_eq!((losses.keys.len(), copy.store().current_keys()), (1, 17));
+}
+
+#[test]
+fn keys_are_not_sorted_by_an_unknown_version() {
+    let (_, state) = started_with([put("a", "SPOILED"), put("b", "1")], 1);
+    let request = RangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        keys_only: true,
+        sort_target: SortTarget::Version.into(),
+        sort_order: SortOrder::Descend.into(),
+        ..RangeRequest::default()
+    };
+    assert!(matches!(state.store().range(&request), Err(ReadError::Io(_))));
+}
+
+#[test]
+fn a_raise_of_the_revision_is_found_after_a_damaged_row() {
+    let disk = MemDisk::new();
+    let row = |billions: i64| Revision::new(billions * FIXED_RAISE, 0).encode();
+    let value = "SPOILED".repeat(500).into();
+    let kv = mvccpb::KeyValue { key: "a".into(), value, ..Default::default() };
+    let mut batch = Batch::new();
+    batch.put(Bucket::Key, row(1), kv.encode_to_vec().into());
+    batch.put(Bucket::Key, row(2), Bytes::new());
+    new_file(&disk).commit(&mut batch).unwrap();
+    spoil(&disk, Path::new("/db"));
+    let root = open_read_only(&disk, Path::new("/db")).unwrap();
+    assert!(root.get(Bucket::Key, &row(1)).is_err());
+    assert_eq!(LastRaise::read(&root, 3 * FIXED_RAISE).unwrap().revision, 2 * FIXED_RAISE);
 }

@@ -86,3 +86,24 @@ fn a_key_written_again_at_the_compacted_revision_is_hashed_alike_before_and_afte
     assert_eq!(hash(&world), expected);
     assert_eq!(world.store.current_keys(), 2);
 }
+
+#[test]
+fn a_hash_that_is_canceled_while_it_reads_rows_has_no_result() {
+    let mut world = World::new();
+    // With one key, the walk of the index ends before the first check for cancellation.
+    (0..1500).for_each(|_| fill(&mut world, 0..1, b"v"));
+    world.commit();
+    let hash = world.store.hash_kv_until(0, &|| true);
+    assert!(matches!(hash, Err(ReadError::Io(e)) if e.kind() == std::io::ErrorKind::Interrupted));
+}
+
+#[test]
+fn row_hashes_are_refused_outside_the_history() {
+    let mut world = World::new();
+    fill(&mut world, 0..3, b"v");
+    world.compact_now();
+    let count = |at| world.store.fold_row_hashes(at, &|| false, &0, |keys, _, _, _| *keys += 1);
+    assert!(matches!(count(3), Err(ReadError::Request(Error::Compacted))));
+    assert_eq!(count(4).unwrap(), 3);
+    assert!(matches!(count(5), Err(ReadError::Request(Error::FutureRev))));
+}

@@ -8,6 +8,7 @@ use etch_api::pb::etcdserverpb::{Compare, RequestOp, TxnRequest, request_op};
 
 use super::super::{Search, Searched};
 use super::*;
+use crate::watch::{CachedOnly, HistoryError, HistorySource};
 
 const KEYS: u32 = 5000;
 
@@ -179,4 +180,35 @@ fn all_comparisons_of_a_request_share_one_bound_that_counts_values() {
             assert!(inputs.check_until(store, &|| true).is_err(), "the client has left");
         }
     }
+}
+
+#[test]
+fn compactions_that_overtake_each_attempt_fail_a_read_but_not_a_write() {
+    let world = RefCell::new(World::new());
+    fill(&mut world.borrow_mut(), 0..1, b"first");
+    let store = world.borrow().store.clone();
+    let overtake = || {
+        let mut world = world.borrow_mut();
+        churn(&mut world);
+        world.writer.override_holds_if(|_| true);
+        world.compact_all(1000);
+        false
+    };
+    let target = CompareTarget::Value.into();
+    let compare = vec![Compare { key: "k000000".into(), target, ..Compare::default() }];
+    let txn = TxnRequest { compare, ..TxnRequest::default() };
+    let read = store.read_txn_until(&txn, &overtake);
+    assert!(matches!(read, Err(ReadError::Request(Error::Compacted))), "{read:?}");
+    let mut inputs = crate::txn::Inputs::default();
+    inputs.add_txn(&store, &txn);
+    inputs.check_until(&store, &overtake).unwrap();
+}
+
+#[test]
+fn a_watcher_that_reads_compacted_history_gets_the_compacted_revision() {
+    let mut world = World::new();
+    churn(&mut world);
+    fill(&mut world, 0..1, b"newest");
+    let history = CachedOnly(&world.store).history(&KeyRange::All, 2, 12, Budget::default());
+    assert!(matches!(history, Err(HistoryError::Compacted(11))));
 }
