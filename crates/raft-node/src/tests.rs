@@ -22,6 +22,7 @@ use crate::tuning::RAFT_SNAPSHOT_BYTES;
 use crate::{CallState, Caller, Config, LogWrite, MemoryShares, Node, Output, Recovered, Recovery};
 
 mod alone;
+mod bounds;
 mod cluster;
 mod commits;
 mod damage;
@@ -32,6 +33,8 @@ mod majority;
 mod memory;
 mod new_cluster;
 mod observer;
+mod refusals;
+mod refusing_disk;
 mod steps;
 
 type Answers = Vec<(u32, Result<Reply, Error>)>;

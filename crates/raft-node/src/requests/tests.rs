@@ -466,6 +466,8 @@ fn an_old_token_of_root_shows_leases_and_their_keys() {
     assert_eq!(tell(&served), Ok(()));
     served.permit("b");
     assert_eq!(tell(&served), Err(Error::AuthOldRevision), "the check was of other permissions");
+    let reply = served.frontend().time_to_live_reply(&Claim::anonymous(), &asked, <_>::default());
+    assert_eq!(reply.map(drop), Err(Error::UserEmpty), "auth was off when the call began");
 }
 
 /// A renewal's response must not show a lease as alive at or after the revision of a later write,
@@ -493,4 +495,13 @@ fn a_renewal_counts_from_its_arrival_however_late_it_is_confirmed() {
     assert!(matches!(frontend.renew(7, false, now_ms + 8000), LeaseStep::ConfirmRenewal));
     assert!(frontend.lessor.expired(now_ms + 12_000, 1).is_empty());
     assert!(matches!(frontend.renew(7, true, now_ms + 12_000), LeaseStep::Answer(10)));
+}
+
+#[test]
+fn a_renewal_waits_until_a_new_leader_has_taken_over_the_leases() {
+    let mut served = Served::new();
+    served.change(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 10 });
+    served.frontend().lessor.demote();
+    let step = served.frontend().renew(7, true, served.world.now_ms);
+    assert!(matches!(step.map(drop), LeaseStep::WaitForTerm));
 }

@@ -188,3 +188,13 @@ fn outvoted_data_cannot_be_forced_into_a_new_cluster() {
     assert!(refusal.to_string().contains("delete the file member/outvoted"), "{refusal}");
     assert_eq!(World::start(disk, &small()).node.view().last_entry(), last);
 }
+
+#[test]
+fn a_recovery_keeps_a_log_that_needs_several_commits() {
+    let value = vec![0; crate::tuning::TREE_COMMIT_BYTES].into();
+    let large = PutRequest { key: "large".into(), value, ..PutRequest::default() }.encode_to_vec();
+    let large = etch_api::internal::encode_entry(1, RequestKind::Put, &large);
+    let (disk, last) = survivor(false, vec![(EntryType::EntryNormal, large), put("last")]);
+    small().recover_alone(&shared(&disk), last, 0).expect("it is whole");
+    assert_eq!(stored_keys(&lead(disk, &small())), ["committed", "large", "last"]);
+}

@@ -14,6 +14,7 @@ mod old_requests;
 mod overload;
 mod raft_fixes;
 mod reads;
+mod refusals;
 mod replicas;
 mod retention;
 mod slow_disks;

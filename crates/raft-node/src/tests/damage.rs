@@ -1,11 +1,10 @@
 //! Which failures of a start are damage, and how a damaged directory is marked and set aside.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
-use etch_disk::fs::{File, Open};
 use etch_state::offline;
 
+use super::refusing_disk::{Refuses, RefusingDisk};
 use super::steps::{interrupt, layouts, read, shared, small, with_keys, write};
 use super::*;
 use crate::RecoverError;
@@ -107,50 +106,11 @@ fn a_flipped_byte_in_the_database_is_damage_or_unnoticed() {
     assert!(found > 20, "{found}");
 }
 
-/// A disk with a directory that this user may not enter.
-struct Forbidden(MemDisk, &'static str);
-
-impl Forbidden {
-    fn enter(&self, path: &Path) -> io::Result<&MemDisk> {
-        if path.starts_with(self.1) {
-            Err(io::ErrorKind::PermissionDenied.into())
-        } else {
-            Ok(&self.0)
-        }
-    }
-}
-
-impl Disk for Forbidden {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        self.enter(path)?.open(path, how)
-    }
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.enter(dir)?.list(dir)
-    }
-    fn exists(&self, path: &Path) -> bool {
-        self.enter(path).is_ok_and(|disk| disk.exists(path))
-    }
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.enter(dir)?.create_dir_all(dir)
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.enter(from)?.rename(from, to)
-    }
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.enter(path)?.remove(path)
-    }
-    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.enter(dir)?.remove_dir_all(dir)
-    }
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.enter(dir)?.sync_dir(dir)
-    }
-}
-
 #[test]
 fn a_directory_that_cannot_be_read_is_neither_empty_nor_damaged() {
     for dir in ["/data", "/data/member", "/data/member/wal", "/data/member/snap"] {
-        let error = failure(&(Arc::new(Forbidden(with_keys(&small(), 30), dir)) as _));
+        let disk = RefusingDisk(shared(&with_keys(&small(), 30)), Refuses::Access(dir));
+        let error = failure(&(Arc::new(disk) as _));
         assert!(!error.is_damage() && error.to_string().contains("denied"), "{dir}: {error:?}");
     }
 }
@@ -237,39 +197,6 @@ fn a_crash_while_setting_aside_keeps_the_damaged_copy_and_its_mark() {
     }
 }
 
-/// A disk on which each directory is a file system of its own.
-struct Volumes(Arc<dyn Disk>);
-
-impl Disk for Volumes {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        self.0.open(path, how)
-    }
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.0.list(dir)
-    }
-    fn exists(&self, path: &Path) -> bool {
-        self.0.exists(path)
-    }
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.0.create_dir_all(dir)
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if from.parent() != to.parent() {
-            return Err(io::ErrorKind::CrossesDevices.into());
-        }
-        self.0.rename(from, to)
-    }
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.0.remove(path)
-    }
-    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.0.remove_dir_all(dir)
-    }
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.0.sync_dir(dir)
-    }
-}
-
 #[test]
 fn an_interrupted_move_of_the_log_to_another_file_system_loses_no_segment() {
     let recovery = Recovery { wal_dir: "/volume/wal".into(), ..small() };
@@ -281,7 +208,8 @@ fn an_interrupted_move_of_the_log_to_another_file_system_loses_no_segment() {
         let names = disk.list(Path::new(dir)).expect("a directory");
         names.into_iter().map(|name| (read(disk, format!("{dir}/{name}")), name)).collect()
     };
-    let set_aside = |disk: &Arc<dyn Disk>| recovery.set_aside(&Volumes(Arc::clone(disk)));
+    let set_aside =
+        |disk: &Arc<dyn Disk>| recovery.set_aside(&RefusingDisk(Arc::clone(disk), Refuses::Moves));
     interrupt(&before, set_aside, |disk, _| {
         set_aside(&shared(&disk)).expect("it can be repeated");
         assert!(recovery.is_empty(&disk));

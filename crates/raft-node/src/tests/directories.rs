@@ -6,11 +6,12 @@ use std::path::Path;
 
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, EntryType, HardState};
 use etch_api::pb::walpb;
+use etch_disk::fs::Open;
 use etch_disk::fs::mem::Fault;
-use etch_disk::fs::{File, Open};
 use etch_disk::snap::Snapshotter;
 use etch_state::offline;
 
+use super::refusing_disk::{Refuses, RefusingDisk};
 use super::*;
 
 fn founder() -> Member {
@@ -40,42 +41,9 @@ fn join(disk: Arc<dyn Disk>, added: &[Member]) -> Arc<dyn Disk> {
     disk
 }
 
-/// A disk whose root belongs to another user: it may be entered, and not read.
-struct Below(MemDisk);
-
-impl Disk for Below {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        self.0.open(path, how)
-    }
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.0.list(dir)
-    }
-    fn exists(&self, path: &Path) -> bool {
-        self.0.exists(path)
-    }
-    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.0.create_dir_all(dir)
-    }
-    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.0.rename(from, to)
-    }
-    fn remove(&self, path: &Path) -> io::Result<()> {
-        self.0.remove(path)
-    }
-    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.0.remove_dir_all(dir)
-    }
-    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        if dir == Path::new("/") {
-            return Err(io::ErrorKind::PermissionDenied.into());
-        }
-        self.0.sync_dir(dir)
-    }
-}
-
 #[test]
 fn a_directory_that_may_not_be_read_can_be_above_the_data() {
-    let disk: Arc<dyn Disk> = Arc::new(Below(MemDisk::new()));
+    let disk: Arc<dyn Disk> = Arc::new(RefusingDisk(Arc::new(MemDisk::new()), Refuses::SyncOfRoot));
     assert!(recovery().open(&disk).expect("a new directory").is_new);
     assert!(!recovery().open(&disk).expect("it is there").is_new);
 }

@@ -14,7 +14,7 @@ use etch_state::watch::Wake;
 
 use super::*;
 use crate::Connection;
-use crate::tuning::LEASES_PER_BATCH_MAX;
+use crate::tuning::{LEASES_PER_BATCH_MAX, PENDING_PROPOSALS_MAX};
 
 /// Records the store's revision when it is woken.
 struct Witness {
@@ -187,4 +187,21 @@ fn leases_that_expire_together_are_revoked_without_a_pause_unless_a_member_runs_
         avoids_leadership: false,
     };
     assert_eq!(remaining_after_one_poll(vec![etcd]), 4 * LEASES_PER_BATCH_MAX);
+}
+
+#[test]
+fn a_checkpoint_that_an_overloaded_leader_refuses_does_not_delay_renewals() {
+    for (writes, renewal) in [(0, Err(RenewError::Checkpointed)), (PENDING_PROPOSALS_MAX, Ok(60))] {
+        let mut recovery = recovery();
+        recovery.state.leases.checkpoint_interval_ms = Some(2000);
+        let mut world = steps::lead(MemDisk::new(), &recovery);
+        let grant = LeaseGrantRequest { id: 7, ttl: 60 }.encode_to_vec();
+        world.propose(&Header::default(), RequestKind::LeaseGrant, &grant);
+        world.settle();
+        for _ in 0..writes {
+            world.node.pending.register(Some(1), u64::MAX, 0);
+        }
+        (0..3).for_each(|_| world.settle());
+        assert_eq!(world.node.state().lessor().renew(7, world.now_ms), renewal);
+    }
 }

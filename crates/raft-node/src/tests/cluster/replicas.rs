@@ -1,5 +1,7 @@
 //! A source or a replica, with the other end of the link played by the test.
 
+use etch_state::digest::Digest;
+
 use super::*;
 use crate::replica::{End, Heartbeat, Message as Link, Resume, hash};
 use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_RETENTION_MS};
@@ -311,5 +313,20 @@ fn a_replica_waits_for_a_slow_source_only_until_its_first_entries() {
         }
         assert_eq!(replica.link_end(), end);
         replica.hear_replica(1, Link::Entries(Vec::new()));
+    }
+}
+
+#[test]
+fn a_source_ends_the_link_of_a_replica_that_acknowledges_another_digest() {
+    let mut source = World::open(MemDisk::new());
+    assert_eq!(source.resume(1, source.position()), None);
+    let same = source.position().digest;
+    let other = Digest { keys: same.keys ^ 1, ..same };
+    let unknown = Digest { index: same.index + 100, ..other };
+    for (digests, end) in
+        [(vec![same], None), (vec![unknown], None), (vec![unknown, other], Some(End::Differs))]
+    {
+        source.hear_replica(1, Link::Ack { time_ms: source.now_ms, index: same.index, digests });
+        assert_eq!(source.link_end(), end);
     }
 }
