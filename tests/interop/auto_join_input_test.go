@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // relaunch starts a member with --auto-join and these flags, in place of its process if it has one.
@@ -160,4 +161,33 @@ func TestAutoJoinInputCertificates(t *testing.T) {
 	c.relaunch(t, i, list, "--auto-join-cert="+root.cert, "--auto-join-key="+root.key)
 	c.awaitVoters(t, c.places())
 	c.caughtUp(t, i)
+}
+
+// TestAutoJoinInputChangedPassword: root's password changes after the login of a member that waits to join.
+func TestAutoJoinInputChangedPassword(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"}, "--bcrypt-cost=4", "--strict-reconfig-check=false")
+	c.args = nil
+	c.enableAuth(t, "old")
+	c.access.Username, c.access.Password = "root", "old"
+	root, i := c.client(t), c.place(t, "etch")
+	list, password := c.listFile(t, 0, i), file(t, t.TempDir(), "password", "old")
+	c.relaunch(t, i, "--auto-join-file="+list, "--auto-join-password-file="+password)
+	c.staysOut(t, i, 2, "the list lacks its voter m1")
+	ok[*clientv3.AuthUserChangePasswordResponse](t)(root.UserChangePassword(timeout(), "root", "new"))
+	c.staysOut(t, i, 2, "refuses the password of root")
+	renew(t, password, []byte("new"))
+	renew(t, list, []byte(c.list(c.places()...)))
+	c.awaitVoters(t, c.places())
+}
+
+// TestAutoJoinInputClientURLOfAnother: in a repair, m0 would call itself instead of m1.
+func TestAutoJoinInputClientURLOfAnother(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 2)
+	s, list := c.members[0], "--initial-cluster="+c.list(0, 1)
+	c.relaunch(t, 1, list, "--advertise-client-urls=http://"+s.own())
+	s.says(t, "this member could not repair itself", "the client URL of m1 leads to another member")
+	c.relaunch(t, 1, list)
+	s.says(t, "this member can repair itself again")
 }

@@ -92,21 +92,37 @@ func TestComparisonOfUsersAndLeases(t *testing.T) {
 	client, s := newClient(t, c.members[2]), c.members[2]
 	lease := fmt.Sprintf("%016x", ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 1000)).ID)
 	ok[*clientv3.AuthUserAddResponse](t)(client.UserAdd(timeout(), "ann", "secret"))
+	ok[*clientv3.AuthRoleAddResponse](t)(client.RoleAdd(timeout(), "shop"))
+	ok[*clientv3.AuthUserAddResponse](t)(client.UserAdd(timeout(), "bob", "secret"))
+	ok[*clientv3.AuthRoleAddResponse](t)(client.RoleAdd(timeout(), "store"))
+	ok[*clientv3.AuthRoleGrantPermissionResponse](t)(client.RoleGrantPermission(timeout(), "store", "/stock", "", 0))
+	ok[*clientv3.AuthUserGrantRoleResponse](t)(client.UserGrantRole(timeout(), "bob", "shop"))
 	s.Stop(t, syscall.SIGTERM)
 	db := ok[*bbolt.DB](t)(bbolt.Open(databaseOf(s), 0o600, nil))
-	for _, name := range []string{"lease", "authUsers"} {
+	for _, name := range []string{"lease", "authUsers", "authRoles"} {
 		fine(t, db.Update(func(tx *bbolt.Tx) error {
 			rows := tx.Bucket([]byte(name)).Cursor()
 			rows.First()
 			return rows.Delete()
 		}))
 	}
+	replace := func(bucket, key, text, with string) {
+		fine(t, db.Update(func(tx *bbolt.Tx) error {
+			rows := tx.Bucket([]byte(bucket))
+			return rows.Put([]byte(key), []byte(strings.Replace(string(rows.Get([]byte(key))), text, with, 1)))
+		}))
+	}
+	replace("authUsers", "bob", "\x04shop", "\x04root")
+	replace("authRoles", "store", "/stock", "/other")
 	fine(t, db.Close())
 	s.Start(t)
 	c.finds(t, 2, "(leases, users or roles); a majority of the voters have this member's keys", false)
 	c.finds(t, 0, "(leases, users or roles)", false)
 	c.caughtUp(t, 2)
 	c.members[0].says(t, `"what":"user ann"`, "etchctl member replace")
+	c.members[0].says(t, `"what":"role shop"`, "etchctl member replace")
+	c.members[0].says(t, `"what":"the roles of user bob"`, "etchctl user delete bob")
+	c.members[0].says(t, `"what":"the permissions of role store"`, "etchctl role delete store")
 	c.members[0].says(t, `"what":"lease `+lease, "etchctl lease revoke "+lease)
 	if out, good := etchctl(t, c.members[0].own(), "lease", "revoke", lease, "--command-timeout=60s"); !good {
 		t.Fatal(out)

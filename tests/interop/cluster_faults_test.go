@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/version"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
@@ -152,13 +153,16 @@ func TestWipedDisk(t *testing.T) {
 // TestMemberOnAnOlderCopyEnds: the member has acknowledged entries that the copy of its directory lacks.
 func TestMemberOnAnOlderCopyEnds(t *testing.T) {
 	t.Parallel()
-	c := runCluster(t, []string{"etch", "etch"}, "--election-timeout=5000")
+	c := newCluster(t, []string{"etch", "etch"})
+	// Only this leader will know of the acknowledgement, so it must not step down while the other member restarts.
+	c.members[0].Own = append(c.members[0].Own, "--election-timeout=50000")
+	c.start(t)
 	c.lead(t, 0)
 	s, older := c.members[1], filepath.Join(t.TempDir(), "older")
 	s.Pause(t)
 	fine(t, os.CopyFS(older, os.DirFS(s.Dir)))
 	fine(t, s.cmd.Process.Signal(syscall.SIGCONT))
-	// With two members, the put needs the acknowledgement. Only this leader knows of it, and must not step down.
+	// With two members, the put needs the acknowledgement.
 	putAll(t, c.clientExcept(t, 1), "a=acknowledged")
 	s.Stop(t, syscall.SIGKILL)
 	fine(t, os.RemoveAll(s.Dir))
@@ -352,4 +356,39 @@ func fill(t testing.TB, path string) {
 			return
 		}
 	}
+}
+
+// TestInvalidRaftMessageIsDropped: a proposal without entries would make raft panic.
+func TestInvalidRaftMessageIsDropped(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"})
+	fine(t, c.postMessage(t, c.status(t, c.client(t), 0).Header, c.id(t, 1), varint(1, msgProp)))
+	c.members[0].says(t, "failed to process Raft message", "a proposal without entries")
+	c.caughtUp(t, 0)
+}
+
+// TestCorruptionCheckWithoutAnAnswer: a member that does not answer is neither equal nor corrupt.
+func TestCorruptionCheckWithoutAnAnswer(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch"}, "--corrupt-check-time=100ms")
+	down := fmt.Sprintf("http://127.0.0.1:%d", freePort(t))
+	ok[*clientv3.MemberAddResponse](t)(c.client(t).MemberAddAsLearner(timeout(), []string{down}))
+	c.members[0].says(t, "corruption check could compare with no member; will retry")
+	c.hasNoAlarm(t)
+}
+
+// TestAutoCompactionIsRetried: the alarm CORRUPT refuses compactions until the alarm is disarmed.
+func TestAutoCompactionIsRetried(t *testing.T) {
+	onBoth(t, func(t *testing.T, program string) {
+		s := startServer(t, program)
+		putAll(t, newClient(t, s), "a=1", "a=2")
+		alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_CORRUPT}
+		ok[*pb.AlarmResponse](t)(pb.NewMaintenanceClient(dial(t, s)).Alarm(timeout(), alarm))
+		s.Args = []string{"--auto-compaction-retention=1s"}
+		s.Restart(t, syscall.SIGTERM)
+		s.says(t, "failed auto periodic compaction", "corrupt cluster")
+		runWithInput(t, s, "ctl alarm disarm", "", 0, "CORRUPT")
+		s.says(t, "completed auto periodic compaction", `"revision":3`)
+		runWithInput(t, s, "ctl get a --rev=2", "", 1, "has been compacted")
+	})
 }

@@ -140,23 +140,36 @@ func TestProposalWithATermIsAppendedOnlyInThatTerm(t *testing.T) {
 	}
 }
 
+// msgProp is the type of a raft message with a proposal.
+const msgProp = 2
+
 // postProposal sends member 0 a MsgProp with a put, in the name of member 1. The header is from a response of member 0.
 func (c *cluster) postProposal(t *testing.T, to *pb.ResponseHeader, key string, term uint64) {
 	t.Helper()
-	const msgProp = 2
-	from := c.id(t, 1)
 	put := join(inField(4, field(1, key)), inField(100, varint(1, rand.Uint64())))
-	message := join(varint(1, msgProp), varint(2, to.MemberId), varint(3, from), varint(4, term), inField(7, inField(4, put)))
+	if err := c.postMessage(t, to, c.id(t, 1), join(varint(1, msgProp), varint(4, term), inField(7, inField(4, put)))); err != nil {
+		t.Fatalf("the proposal of %q: %v", key, err)
+	}
+}
+
+// postMessage sends member 0 a raft message with these fields. The header is from a response of member 0.
+func (c *cluster) postMessage(t *testing.T, to *pb.ResponseHeader, from uint64, fields []byte) error {
+	t.Helper()
+	message := join(varint(2, to.MemberId), varint(3, from), fields)
 	request := ok[*http.Request](t)(http.NewRequestWithContext(timeout(), "POST", c.peers[0]+"/raft", bytes.NewReader(message)))
 	request.Header.Set("X-Server-From", fmt.Sprintf("%x", from))
 	request.Header.Set("X-Etcd-Cluster-ID", fmt.Sprintf("%x", to.ClusterId))
 	request.Header.Set("X-Server-Version", "3.7.0")
 	request.Header.Set("X-Min-Cluster-Version", "3.0.0")
-	response := ok[*http.Response](t)(http.DefaultClient.Do(request))
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
 	response.Body.Close()
 	if response.StatusCode != http.StatusNoContent {
-		t.Fatalf("the proposal of %q: %s", key, response.Status)
+		return fmt.Errorf("status %s", response.Status)
 	}
+	return nil
 }
 
 // Followers and replicas keep writing while their leader changes between the earlier release and this one.

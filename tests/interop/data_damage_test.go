@@ -5,6 +5,7 @@ package interop
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -14,6 +15,7 @@ import (
 	"syscall"
 	"testing"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -270,9 +272,17 @@ func TestDamageBeforeTheNewestSnapshot(t *testing.T) {
 	s.Start(t)
 	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
 
-	// etcd starts once the advice is followed.
+	// An old file that cannot be deleted does not prevent a start.
 	s.Stop(t, syscall.SIGKILL)
 	fine(t, os.Rename(oldest, s.Dir+"/aside"))
+	fine(t, os.Mkdir(oldest, 0o700))
+	s.Args = []string{"--max-wals=1"}
+	s.Start(t)
+	s.says(t, "failed to delete old WAL files", oldest)
+
+	// etcd starts once the advice is followed.
+	s.Stop(t, syscall.SIGKILL)
+	fine(t, os.Remove(oldest))
 	s.Program = "etcd"
 	s.Start(t)
 	runWithInput(t, s, "ctl get last", "", 0, "acknowledged")
@@ -317,4 +327,47 @@ func TestSingleMemberEndsIfItsLogNeedsDamagedData(t *testing.T) {
 	fine(t, os.WriteFile(databaseOf(s), bytes.ReplaceAll(before, []byte("balance=1"), []byte("balance=9")), 0o600))
 	endsWith(t, s, "a write needs a damaged part of the database")
 	runWithInput(t, s, "utl salvage "+s.Dir+" "+filepath.Join(t.TempDir(), "db"), "", 0, "which depends on a damaged key")
+}
+
+// TestSoleVoterThatStartsDamagedPromotesNoLearner: the learner cannot be compared until the damaged keys are gone.
+func TestSoleVoterThatStartsDamagedPromotesNoLearner(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch"}, "--feature-gates=InitialCorruptCheck=true", "--strict-reconfig-check=false")
+	id := c.enter(t, c.place(t, "etch"), "etch", true)
+	s, learner := c.members[0], c.members[1]
+	putPrecious(t, newClient(t, s))
+	putAll(t, newClient(t, s), "second="+preciousValue)
+	spoilPrecious(t, s, false)
+	s.Restart(t, syscall.SIGKILL)
+	c.awaitPeerStatus(t, 0, "counts both keys", func(status map[string]any) bool {
+		return strings.Contains(fmt.Sprint(status["member"]), ", and 1 more")
+	})
+	client, reader := newClient(t, s), newClient(t, learner)
+	putAll(t, client, "last=1")
+	eventually(t, "the learner has caught up", func() bool {
+		r, err := reader.Get(timeout(), "last", clientv3.WithSerializable())
+		return err == nil && r.Count == 1
+	})
+	promote := func() error { _, err := client.MemberPromote(timeout(), id); return err }
+	if err := promote(); !errors.Is(err, rpctypes.ErrMemberLearnerNotReady) {
+		t.Fatalf("the promotion: %v", err)
+	}
+
+	// An empty learner gets no copy of the damaged database.
+	learner.Stop(t, syscall.SIGKILL)
+	fine(t, os.RemoveAll(learner.Dir))
+	// A restart drops the entries before the raft snapshot.
+	s.Own = append(s.Own, "--snapshot-count=5", "--snapshot-catchup-entries=1")
+	s.Restart(t, syscall.SIGTERM)
+	s.says(t, "saved snapshot")
+	s.Restart(t, syscall.SIGTERM)
+	client = newClient(t, s)
+	learner.Launch(t)
+	s.says(t, "failed to send database snapshot", "checksum")
+
+	revision := putAll(t, client, "k/precious=new", "second=new")
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+	c.ready(t, 1)
+	until(t, "promoting the learner", promote)
+	c.agree(t)
 }
