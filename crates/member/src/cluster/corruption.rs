@@ -87,10 +87,6 @@ pub async fn check_at_start(member: &Member, leaves_verdict: bool) -> Result<(),
     let us = member.identity.member;
     let client = hash_client(member);
     log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => client.time);
-    if member.backend.is_damaged() {
-        log_warn!(log, "skipped initial corruption check; checksums have found damage");
-        return Ok(());
-    }
     let store = Arc::clone(&member.store);
     let ours = tokio::task::spawn_blocking(move || store.hash_kv(0)).await;
     let ours = ours.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
