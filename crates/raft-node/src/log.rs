@@ -273,4 +273,15 @@ mod tests {
         assert!(log.entries.capacity() <= SPARE_ENTRIES, "room for {}", log.entries.capacity());
         assert_eq!((log.entries.len(), log.bytes()), (5, 5 * size_of::<Entry>()));
     }
+
+    #[test]
+    fn an_empty_log_gives_raft_neither_entries_nor_a_snapshot() {
+        let log = Log::new(0, 0, Vec::new(), <_>::default(), <_>::default());
+        let entries = log.entries(1, 2, None, GetEntriesContext::empty(false));
+        assert_eq!(entries.err(), Some(StorageError::Unavailable.into()));
+        assert_eq!(
+            log.snapshot(0, 2).err(),
+            Some(StorageError::SnapshotTemporarilyUnavailable.into())
+        );
+    }
 }

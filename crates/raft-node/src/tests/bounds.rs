@@ -1,8 +1,5 @@
-//! What the node's queues and its log do at their bounds.
+//! What the node's queues do at their bounds.
 
-use raft::{GetEntriesContext, Storage as _, StorageError};
-
-use crate::log::Log;
 use crate::pending::Pending;
 use crate::reads::{PeerRead, Reads, Requester};
 use crate::tuning::{LATE_CALLERS_MAX, PEER_READS_MAX};
@@ -25,12 +22,4 @@ fn the_oldest_of_too_many_read_index_requests_is_dropped() {
     let mut answered = Vec::new();
     reads.answered(0, [(Some(1), 7)], |peer, _| answered.push(peer));
     assert!(answered.into_iter().eq((1..=last).map(request)));
-}
-
-#[test]
-fn an_empty_log_gives_raft_neither_entries_nor_a_snapshot() {
-    let log = Log::new(0, 0, Vec::new(), <_>::default(), <_>::default());
-    let entries = log.entries(1, 2, None, GetEntriesContext::empty(false));
-    assert_eq!(entries.err(), Some(StorageError::Unavailable.into()));
-    assert_eq!(log.snapshot(0, 2).err(), Some(StorageError::SnapshotTemporarilyUnavailable.into()));
 }
