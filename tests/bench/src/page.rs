@@ -8,7 +8,6 @@ use crate::ordinary::{FOLLOWER_MEMORY, IDLE_CPU};
 use crate::rounds::Round;
 use crate::rows::{self, Row};
 use crate::table::Figures;
-use crate::threads;
 
 /// How many times longer the loads of the archive's rows last. The archive uploads only once a
 /// second, so a short load would leave out much of the archive's work.
@@ -79,8 +78,7 @@ type Results<'a> = [(&'a Row, &'a [Round])];
 /// The rows that the page needs.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
     let is_compared = |row: &Row| LINES.iter().chain(PROXIES).any(|(name, ..)| *name == row.name);
-    rows::all()
-        .filter(move |row| is_compared(row) || is_archive(row) || row.name == threads::ROW.name)
+    rows::all().filter(move |row| is_compared(row) || is_archive(row))
 }
 
 /// Whether `row` belongs to the archive's table, which has no figures of etcd.
@@ -153,27 +151,11 @@ fn archive_table(results: &Results<'_>) -> String {
     out
 }
 
-/// The table of gets with one network thread and with two.
-fn threads_table(results: &Results<'_>) -> String {
-    let mut out =
-        "\n## Network threads\n\n| Threads | Gets at most | CPU for a get |\n|--:|--:|--:|\n"
-            .to_owned();
-    let of = |measure| figures(results, threads::ROW.name, measure)?.etch;
-    for (count, (rate, cpu)) in (1..).zip(threads::RATES.into_iter().zip(threads::CPU)) {
-        if let Some((rate, cpu)) = of(rate).zip(of(cpu)) {
-            let _ =
-                writeln!(out, "| {count} | {} | {} |", with_unit(Rate, rate), with_unit(Cpu, cpu));
-        }
-    }
-    out
-}
-
 /// The figures of one run.
 pub struct Page {
     members: Vec<Line>,
     proxies: Vec<Line>,
-    /// The tables that have no figures of etcd.
-    etch_tables: String,
+    archive_table: String,
 }
 
 impl Page {
@@ -182,7 +164,7 @@ impl Page {
         Page {
             members: Line::all(LINES, results),
             proxies: Line::all(PROXIES, results),
-            etch_tables: archive_table(results) + &threads_table(results),
+            archive_table: archive_table(results),
         }
     }
 
@@ -192,7 +174,7 @@ impl Page {
         comparison("Where etch is better", self.members.iter().filter(is_better))
             + &comparison("Where it is not", self.members.iter().filter(|line| !is_better(line)))
             + &comparison("Proxies", self.proxies.iter())
-            + &self.etch_tables
+            + &self.archive_table
     }
 
     /// A bar for each factor, on a logarithmic scale, as SVG.

@@ -21,9 +21,9 @@ use crate::rows::Row;
 use crate::server::Server;
 
 /// The rate of gets with one thread and with two threads.
-pub const RATES: [Measure; 2] = [Other("one thread: gets/s"), Other("two threads: gets/s")];
+const RATES: [Measure; 2] = [Other("one thread: gets/s"), Other("two threads: gets/s")];
 /// The server's CPU time for a get with one thread and with two threads.
-pub const CPU: [Measure; 2] = [Other("one thread: CPU, us/get"), Other("two threads: CPU, us/get")];
+const CPU: [Measure; 2] = [Other("one thread: CPU, us/get"), Other("two threads: CPU, us/get")];
 
 const KEYS: u64 = 10_000;
 const CONNECTIONS: usize = 50;
