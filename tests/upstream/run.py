@@ -70,7 +70,7 @@ class Runner:
     def check(self, name: str, round_number: int) -> tuple[Result, str | None]:
         """Runs a test, and prints its result. Returns the result, and the problem if the result is unexpected."""
         expected, start = self.expected.get(name), time.monotonic()
-        timeout = EXPECTED_TIMEOUT_SECONDS if expected and expected.result == Result.TIMEOUT else TIMEOUT_SECONDS
+        timeout = EXPECTED_TIMEOUT_SECONDS if expected and expected.result == Result.ABORTED else TIMEOUT_SECONDS
         outcomes = attempts(lambda: self.execute(self.tests[name], timeout))
         log = self.logs / f'{name.replace("/", "-")}.{round_number}.log'
         log.write_text(''.join(outcome.output for outcome in outcomes))

@@ -45,7 +45,8 @@ class Verdicts(unittest.TestCase):
             (0, PASS, 'pass'), (1, FAIL + passed, 'fail'), (0, SKIP, 'skip'),
             (0, PASS + skipped, 'skip'), (0, PASS + skipped + passed, 'pass'),
             (0, 'testing: warning: no tests to run\nPASS\n', 'broken'), (137, '', 'broken'),
-            (2, FAIL + 'panic: runtime error', 'broken'), (2, 'panic: test timed out after 10m0s', 'timeout'),
+            (2, FAIL + 'panic: runtime error', 'aborted'), (2, 'panic: test timed out after 10m0s', 'aborted'),
+            (2, "thread 'node' panicked at src/node.rs:1:1:\npanic: test timed out", 'broken'),
             (1, PASS, 'broken'), (1, PASS + LEAKED_GOROUTINES, 'pass'),
             (0, "etcd (m1) (7): thread 'node' panicked at src/node.rs:1:1:\n" + PASS, 'broken'),
         ]:
@@ -62,7 +63,7 @@ class Verdicts(unittest.TestCase):
         self.assertEqual(accepted(), {'pass'})
 
     def test_a_listed_test_must_have_the_listed_result_and_output(self) -> None:
-        for result in 'fail', 'skip', 'timeout':
+        for result in 'fail', 'skip', 'aborted':
             self.assertEqual(accepted('known', TestA=Expectation(result, 'reason', 'known')), {result})
             self.assertEqual(accepted('other', TestA=Expectation(result, 'reason', 'known')), set())
 

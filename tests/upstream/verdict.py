@@ -19,8 +19,9 @@ class Result(StrEnum):
     PASS = 'pass'
     FAIL = 'fail'
     SKIP = 'skip'
-    TIMEOUT = 'timeout'
-    # The test or a server has crashed, or the test has not run.
+    # The test's own process has panicked, as it also does at its timeout.
+    ABORTED = 'aborted'
+    # A server has panicked, or the test has not reported a result.
     BROKEN = 'broken'
     # A test of Kubernetes has passed without starting a server, and so says nothing about the server.
     NO_SERVER = 'no-server'
@@ -48,7 +49,7 @@ def read_expectations(text: str) -> dict[str, dict[str, Expectation]]:
         tests = suites[suite] = {}
         for entry in entries:
             for name in entry.pop('tests'):
-                if name in tests or entry['result'] not in ('fail', 'skip', 'timeout', 'timing'):
+                if name in tests or entry['result'] not in ('fail', 'skip', 'aborted', 'timing'):
                     raise ValueError(f'{name} is listed twice, or with an unknown result')
                 if entry['result'] != 'skip' and not entry.get('output'):
                     raise ValueError(f'{name} is listed without the output of its failure')
@@ -62,8 +63,8 @@ def read_result(suite: str, name: str, status: int, output: str) -> Result:
     subtests = {result for test, result in results.items() if test.startswith(f'{name}/')}
     if SERVER_PANICKED in output:
         return Result.BROKEN
-    if 'panic: test timed out' in output:
-        return Result.TIMEOUT
+    if status == 2 and 'panic: ' in output:
+        return Result.ABORTED
     if name not in results or status not in (0, 1):
         return Result.BROKEN
     if results[name] == 'FAIL':
