@@ -110,12 +110,25 @@ func (r *counterRun) round(t *testing.T, freezes bool) (longest, election time.D
 	stop()
 	clients.Wait()
 	if !freezes {
-		leader.Start(t)
+		r.restart(t, leader)
 	}
 	for _, c := range r.counters {
 		longest = max(longest, c.longest)
 	}
 	return longest, election
+}
+
+// restart starts a killed member, and sends uncounted puts until the member is ready. After a snapshot from the leader,
+// etcd refuses to publish its own URLs with "too many requests" until it has applied one more entry.
+func (r *counterRun) restart(t *testing.T, member *Server) {
+	member.Launch(t)
+	until(t, "the killed member is ready", func() error {
+		_, err := r.counters[0].kv.Put(timeout(), &pb.PutRequest{Key: []byte("uncounted")})
+		if err == nil && member.Log.of(readyLine) == 0 {
+			return fmt.Errorf("the log has no line %q:\n%s", readyLine, member.Log.Tail())
+		}
+		return err
+	})
 }
 
 // countThroughFailovers runs the rounds of one fault on a new cluster, and returns a row of the table.
