@@ -4,6 +4,7 @@
 mod objects;
 mod phases;
 mod report;
+mod retrying;
 
 use std::fs;
 use std::path::Path;
@@ -14,9 +15,7 @@ use anyhow::{anyhow, ensure};
 
 use self::phases::Run;
 use self::report::{Column, Figures};
-use crate::closed::{self, Lane, Until};
 use crate::engine::Engine;
-use crate::loads::TXN;
 use crate::options::Options;
 use crate::server::{Server, Subject};
 
@@ -138,10 +137,10 @@ fn fill(store: Store, etch: &Subject, options: &Options, batches: u64) -> anyhow
     server.set_flags(vec![quota.clone(), "--unsafe-no-fsync".to_owned()]);
     server.begin(store.members)?;
     server.set_flags(vec![quota]);
-    let lane = Lane { path: TXN, connections: 2, streams: 4, requests: objects::history() };
-    closed::run(&mut Engine::connect(server.addr(), 2)?, vec![lane], Until::Calls(2 * batches))?;
+    let mut engine = Engine::connect(server.addr(), 1)?;
+    let retries = retrying::run(&mut engine, objects::history(), 2 * batches)?;
     server.wait_for_followers()?;
-    eprintln!("large: {}: filled in {:.0?}", store.name(), began.elapsed());
+    eprintln!("large: {}: filled in {:.0?}, with {retries} retries", store.name(), began.elapsed());
     Ok(server)
 }
 
