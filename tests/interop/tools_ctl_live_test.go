@@ -94,7 +94,8 @@ var liveMasks = []struct {
 	what *regexp.Regexp
 	with string
 }{
-	{regexp.MustCompile(`\b[0-9a-f]{15,16}\b`), "ID"},
+	// A lease ID begins with the last four digits of the member's ID, and is printed without leading zeros.
+	{regexp.MustCompile(`\b[0-9a-f]{12,16}\b`), "ID"},
 	{regexp.MustCompile(`(evision"?(:| : )|progress notify: |REVISION=|LOCK_REV=)\d+`), "${1}N"},
 	{regexp.MustCompile(`(ersion"(:| : )|"PUT" |l/ID )\d+`), "${1}N"},
 	{regexp.MustCompile(`"lease":\d+`), `"lease":N`},
