@@ -82,10 +82,10 @@ func TestAccessLog(t *testing.T) {
 	response = ok[*http.Response](t)(http.DefaultClient.Do(request))
 	response.Body.Close()
 	ann.Close()
-	eventually(t, "the watch ends with its client", func() bool {
+	until(t, "the watch ends with its client", holds(func() bool {
 		_, values := (&Side{Server: s}).families(t)
 		return values[`grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"}`] == "1"
-	})
+	}))
 	s.Stop(t, syscall.SIGTERM)
 
 	lines := accessLines(t, path)

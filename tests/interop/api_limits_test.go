@@ -214,7 +214,7 @@ func TestMemoryCeiling(t *testing.T) {
 	shortCtx, leave := context.WithCancel(ctx)
 	defer leave()
 	go func() { _, err := c.Get(shortCtx, "large/", clientv3.WithPrefix()); short <- err }()
-	eventually(t, "the server has the read", func() bool { return begun() != before })
+	until(t, "the server has the read", holds(func() bool { return begun() != before }))
 	leave()
 	if <-short == nil {
 		t.Error("a large read has not waited")

@@ -68,10 +68,10 @@ func (s *limitedServer) count(t testing.TB, prefix string) int64 {
 
 func (s *limitedServer) awaitMetric(t testing.TB, series, want string) {
 	t.Helper()
-	eventually(t, series+" is "+want, func() bool {
+	until(t, series+" is "+want, holds(func() bool {
 		_, values := (&Side{Server: s.Server}).families(t)
 		return values[series] == want
-	})
+	}))
 }
 
 func TestLimitsLetLocksBeReleased(t *testing.T) {
@@ -88,7 +88,7 @@ func TestLimitsLetLocksBeReleased(t *testing.T) {
 	fine(t, election.Campaign(timeout(), "leader"))
 	waited := make(chan error, 1)
 	go func() { waited <- concurrency.NewMutex(waiter, "held/lock").Lock(timeout()) }()
-	eventually(t, "the second client is in the queue", func() bool { return s.count(t, "held/lock/") == 2 })
+	until(t, "the second client is in the queue", holds(func() bool { return s.count(t, "held/lock/") == 2 }))
 
 	// A debt of four minutes.
 	const rate = `the limit "jobs" allows 4096 bytes a second`

@@ -279,7 +279,7 @@ func TestRepeatedLockOwnsItsKey(t *testing.T) {
 	call := func(number int64) context.CancelFunc {
 		ctx, cancel := context.WithCancel(t.Context())
 		go locks.Lock(ctx, &lpb.LockRequest{Name: []byte("r"), Lease: lease})
-		eventually(t, "the call has written its key", func() bool { return version() == number })
+		until(t, "the call has written its key", holds(func() bool { return version() == number }))
 		return cancel
 	}
 	cancelFirst, cancelSecond := call(1), call(2)
@@ -291,7 +291,7 @@ func TestRepeatedLockOwnsItsKey(t *testing.T) {
 		t.Fatal("the first call has deleted the key of the second call")
 	}
 	cancelSecond()
-	eventually(t, "the second call has deleted its key", func() bool { return version() == 0 })
+	until(t, "the second call has deleted its key", holds(func() bool { return version() == 0 }))
 }
 
 // The caller's own permissions hold, at the start and while it waits.

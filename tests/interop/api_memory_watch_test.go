@@ -19,7 +19,7 @@ func TestPreviousValuesAreReadWhileSent(t *testing.T) {
 	const keys, size = 96, 1 << 20
 	s, c := etch(t)
 	putKeys(t, c, "a/", keys, size)
-	eventually(t, "the memory of the puts is free", func() bool { return s.ownMemory(t) < keys/2 })
+	until(t, "the memory of the puts is free", holds(func() bool { return s.ownMemory(t) < keys/2 }))
 	watch := func(fragment bool) pb.Watch_WatchClient {
 		conn := ok[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials())))
 		t.Cleanup(func() { conn.Close() })

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -101,9 +100,7 @@ func TestMetricsThatMove(t *testing.T) {
 		return names
 	}
 	// Commits and some gauges follow a moment later.
-	for end := time.Now().Add(patience); len(missing()) > 0 && time.Now().Before(end); {
-		time.Sleep(100 * time.Millisecond)
-	}
+	holdsWithin(patience, func() bool { return len(missing()) == 0 })
 	for _, name := range missing() {
 		t.Errorf("%s moves in etcd and stands still in etch", name)
 	}

@@ -288,10 +288,10 @@ func TestNoSpaceClearsItself(t *testing.T) {
 	for i := range servers {
 		s := startServer(t, "etch", "--quota-backend-bytes=500000")
 		side := connect(t, s)
-		eventually(t, "the quota is reached", func() bool {
+		until(t, "the quota is reached", holds(func() bool {
 			_, err := side.Call("KV/Put", put("big", strings.Repeat("x", 100_000)))
 			return err != nil && strings.Contains(err.Error(), "space exceeded")
-		})
+		}))
 		if i == 0 {
 			raise(t, side)
 		}
@@ -312,10 +312,10 @@ func TestNoSpaceClearsItselfAfterARestore(t *testing.T) {
 	t.Parallel()
 	full := startServer(t, "etch", "--quota-backend-bytes=500000")
 	side := connect(t, full)
-	eventually(t, "the quota is reached", func() bool {
+	until(t, "the quota is reached", holds(func() bool {
 		_, err := side.Call("KV/Put", put("big", strings.Repeat("x", 100_000)))
 		return err != nil && strings.Contains(err.Error(), "space exceeded")
-	})
+	}))
 	backup := filepath.Join(t.TempDir(), "s.db")
 	saveSnapshot(t, full, backup)
 	c := restoredCluster(t, []string{"etch"}, backup)

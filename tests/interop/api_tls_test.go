@@ -60,18 +60,16 @@ func (s *Server) rejections(endpoint string) []map[string]any {
 // rejectedFor waits for a line that says why, with an address of ours.
 func (s *Server) rejectedFor(t testing.TB, why string, before int) {
 	t.Helper()
-	for deadline := time.Now().Add(patience); ; time.Sleep(10 * time.Millisecond) {
+	until(t, "the rejection is logged", func() error {
 		lines := s.rejections("client")
 		for _, fields := range lines[min(before, len(lines)):] {
 			text, _ := fields["error"].(string)
 			if from, _ := fields["remote-addr"].(string); strings.Contains(text, why) && strings.HasPrefix(from, "127.0.0.1:") {
-				return
+				return nil
 			}
 		}
-		if time.Now().After(deadline) {
-			t.Fatalf("no line says %q with an address: %v", why, lines)
-		}
-	}
+		return fmt.Errorf("no line says %q with an address: %v", why, lines)
+	})
 }
 
 // Everybody who must not come in is refused, and the log says why: on etcd as on etch.
@@ -468,11 +466,7 @@ func TestTLSPeerPort(t *testing.T) {
 					}
 				}
 				// Four or five were not let in, and each has its line.
-				for deadline := time.Now().Add(patience); len(s.rejections("peer")) < 4; time.Sleep(10 * time.Millisecond) {
-					if time.Now().After(deadline) {
-						t.Fatalf("lines: %v", s.rejections("peer"))
-					}
-				}
+				until(t, "four rejections are logged", holds(func() bool { return len(s.rejections("peer")) >= 4 }))
 				if out, err := run(t, "", "curl", "-sS", "--max-time", "20", "http://"+s.Endpoint()+"/version"); err != nil {
 					t.Errorf("the client port, which is plain: %v %s", err, out)
 				}

@@ -364,11 +364,11 @@ func TestArchiveWarnsOfUsersWithinABacklog(t *testing.T) {
 		ok[*clientv3.AuthRoleAddResponse](t)(c.RoleAdd(timeout(), "role"))
 	})
 	var out string
-	eventually(t, "the archive reaches the time", func() bool {
+	until(t, "the archive reaches the time", holds(func() bool {
 		var err error
 		out, err = a.try(t, strings.Fields(command)...)
 		return err == nil
-	})
+	}))
 	hasParts(t, command, out, "may have outdated users and roles")
 }
 

@@ -21,13 +21,13 @@ func TestAutoJoinWithMovedDirectory(t *testing.T) {
 	fine(t, os.Rename(member, away))
 	logs(t, s.Log, "waiting for a signal")
 	for _, address := range []string{s.own(), peer} {
-		eventually(t, "the port closes", func() bool {
+		until(t, "the port closes", holds(func() bool {
 			connection, err := net.Dial("tcp", address)
 			if err == nil {
 				connection.Close()
 			}
 			return err != nil
-		})
+		}))
 	}
 	fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
 	afterSignal := s.AwaitExit(t)

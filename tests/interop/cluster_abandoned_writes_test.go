@@ -31,7 +31,7 @@ func startJSONCall(t *testing.T, address, path, body, name string) *net.TCPConn 
 
 func awaitPendingProposals(t *testing.T, s *Server, count float64) {
 	t.Helper()
-	eventually(t, fmt.Sprint(count, " pending proposals"), func() bool { return s.metricSum(t, "etcd_server_proposals_pending") == count })
+	until(t, fmt.Sprint(count, " pending proposals"), holds(func() bool { return s.metricSum(t, "etcd_server_proposals_pending") == count }))
 }
 
 // The leader is frozen while the writes are sent, and killed when some of the clients have given up.
@@ -59,7 +59,7 @@ func TestAbandonedWritesAreNotRepeated(t *testing.T) {
 	for _, conn := range append(leaving, lock) {
 		fine(t, conn.CloseWrite())
 	}
-	eventually(t, "the lock and the campaign have ended", func() bool { return member.metricSum(t, "grpc_server_handled_total") >= handled+2 })
+	until(t, "the lock and the campaign have ended", holds(func() bool { return member.metricSum(t, "grpc_server_handled_total") >= handled+2 }))
 	c.members[0].Stop(t, syscall.SIGKILL)
 
 	for _, conn := range waiting {
@@ -150,7 +150,7 @@ func TestAbandonedPromotionIsNotForwarded(t *testing.T) {
 	ok[any](t)(pb.NewMaintenanceClient(conn).Status(timeout(), &pb.StatusRequest{}))
 	pb.NewClusterClient(conn).MemberPromote(ctx, &pb.MemberPromoteRequest{ID: 1})
 	// A call that goes on waiting for a leader ends with Unavailable.
-	eventually(t, "the member ends the call as canceled", func() bool {
+	until(t, "the member ends the call as canceled", holds(func() bool {
 		_, values := (&Side{Server: c.members[1]}).families(t)
 		for name, value := range values {
 			if strings.Contains(name, `"MemberPromote"`) && strings.Contains(name, `grpc_code="Canceled"`) {
@@ -158,18 +158,18 @@ func TestAbandonedPromotionIsNotForwarded(t *testing.T) {
 			}
 		}
 		return false
-	})
+	}))
 }
 
 func TestAbandonedWriteDoesNotOutwaitALimit(t *testing.T) {
 	t.Parallel()
 	s := startLimited(t, "limits: [{prefix: jobs/, bytes-per-second: 1KB}]")
-	eventually(t, "a put waits for the limit, and is refused", func() bool {
+	until(t, "a put waits for the limit, and is refused", holds(func() bool {
 		// The debt is shorter than the second for which a half-closed client is served.
 		putValue(t, s.admin, "jobs/large", strings.Repeat("x", 700))
 		conn := startJSONCall(t, s.Endpoint(), "/v3/kv/put", `{"key":%q}`, "jobs/abandoned")
 		fine(t, conn.CloseWrite())
 		answer, _ := io.ReadAll(conn)
 		return strings.Contains(string(answer), "etcdserver: too many requests")
-	})
+	}))
 }

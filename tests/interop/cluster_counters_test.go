@@ -66,10 +66,10 @@ type counterRun struct {
 func (r *counterRun) allSucceed(t *testing.T) {
 	now := time.Now()
 	for _, c := range r.counters {
-		eventually(t, "a put of "+c.key, func() bool {
+		until(t, "a put of "+c.key, holds(func() bool {
 			began := c.lastBegan.Load()
 			return began != nil && began.After(now)
-		})
+		}))
 	}
 }
 

@@ -266,13 +266,8 @@ func smallDisk(t testing.TB, dir string, megabytes int) (wrapper []string, holde
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	fine(t, cmd.Start())
 	t.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
-	for end := time.Now().Add(10 * time.Second); ; time.Sleep(10 * time.Millisecond) {
-		if _, err := os.Stat(ready); err == nil {
-			break
-		}
-		if time.Now().After(end) {
-			t.Skip("no file system can be mounted here")
-		}
+	if !holdsWithin(10*time.Second, func() bool { _, err := os.Stat(ready); return err == nil }) {
+		t.Skip("no file system can be mounted here")
 	}
 	return []string{"nsenter", "--mount", fmt.Sprint("--target=", cmd.Process.Pid)}, cmd.Process.Pid
 }

@@ -251,9 +251,9 @@ func TestExpiredLeasesDoNotEndHealthyOnes(t *testing.T) {
 	late, healthy := clientv3.LeaseID(newLease(t, direct, 3)), clientv3.LeaseID(newLease(t, direct, ttl))
 	alive := ok[<-chan *clientv3.LeaseKeepAliveResponse](t)(client.KeepAlive(t.Context(), healthy))
 	// The remaining time is rounded down, so one more renewal of the healthy lease lets the last second pass.
-	eventually(t, "the lease expires", func() bool {
+	until(t, "the lease expires", holds(func() bool {
 		return ok[*clientv3.LeaseTimeToLiveResponse](t)(direct.TimeToLive(timeout(), late)).TTL <= 0
-	})
+	}))
 	for range len(alive) + 1 {
 		<-alive
 	}
@@ -263,8 +263,8 @@ func TestExpiredLeasesDoNotEndHealthyOnes(t *testing.T) {
 			t.Fatal("the healthy lease is lost")
 		}
 	}
-	eventually(t, "only the healthy lease is left", func() bool {
+	until(t, "only the healthy lease is left", holds(func() bool {
 		left := ok[*clientv3.LeaseLeasesResponse](t)(direct.Leases(timeout())).Leases
 		return len(left) == 1 && left[0].ID == healthy
-	})
+	}))
 }

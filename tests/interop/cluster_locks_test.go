@@ -69,7 +69,7 @@ func TestLeaderTransfersFailNoLock(t *testing.T) {
 	}
 	for transfer := range 12 {
 		before := grants.Load()
-		eventually(t, "locks are granted", func() bool { return grants.Load() > before+2 || len(ended) > 0 })
+		until(t, "locks are granted", holds(func() bool { return grants.Load() > before+2 || len(ended) > 0 }))
 		c.lead(t, transfer%3)
 	}
 	isOver.Store(true)

@@ -64,9 +64,9 @@ func TestWriteLostWithTheLeaderIsProposedAgain(t *testing.T) {
 			results := map[string]chan error{}
 			for key, s := range through {
 				results[key] = startPut(t, s, key)
-				eventually(t, "the put has left the "+key, func() bool {
+				until(t, "the put has left the "+key, holds(func() bool {
 					return s.metricSum(t, "etcd_server_proposals_pending") > 0 || len(results[key]) > 0
-				})
+				}))
 			}
 			c.members[0].Stop(t, syscall.SIGKILL)
 			for key, result := range results {
@@ -96,7 +96,7 @@ func TestLateProposalIsAppliedOnce(t *testing.T) {
 			c.caughtUp(t, 1)
 			stall := links.stallAt(t, "delayed-key")
 			result := startPut(t, follower, "delayed-key")
-			eventually(t, "the put is forwarded", stall.hasBegun.Load)
+			until(t, "the put is forwarded", holds(stall.hasBegun.Load))
 			c.lead(t, 2)
 			c.caughtUp(t, 1)
 			fine(t, <-startPut(t, follower, "in the next term"))
@@ -128,7 +128,7 @@ func TestProposalWithATermIsAppendedOnlyInThatTerm(t *testing.T) {
 				c.caughtUp(t, 0)
 				c.postProposal(t, first.Header, key, term)
 				c.postProposal(t, first.Header, "after "+key, 0)
-				eventually(t, "a proposal without a term is applied", func() bool { return timesWritten(t, c.members[2], "after "+key) > 0 })
+				until(t, "a proposal without a term is applied", holds(func() bool { return timesWritten(t, c.members[2], "after "+key) > 0 }))
 				wasWritten(t, c.members[2], key, want)
 			}
 			check("the current term, to the leader", first.RaftTerm, 1)

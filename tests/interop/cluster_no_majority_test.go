@@ -306,9 +306,7 @@ func TestMetricsOfMembers(t *testing.T) {
 			slices.Sort(names)
 			return names
 		}
-		for end := time.Now().Add(patience); len(missing()) > 0 && time.Now().Before(end); {
-			time.Sleep(100 * time.Millisecond)
-		}
+		holdsWithin(patience, func() bool { return len(missing()) == 0 })
 		for _, name := range missing() {
 			t.Errorf("member %d: %s counts in etcd and is 0 in etch", i, name)
 		}

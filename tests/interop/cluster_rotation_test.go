@@ -220,7 +220,7 @@ func TestAuthorityRotation(t *testing.T) {
 		}
 	}
 	stays.Close()
-	eventually(t, "a client less", func() bool { return r.untrusted(t, metrics(0), "client") == 0 })
+	until(t, "a client less", holds(func() bool { return r.untrusted(t, metrics(0), "client") == 0 }))
 
 	// Nothing that began under the old authority outlives a start.
 	last.Restart(t, syscall.SIGTERM)

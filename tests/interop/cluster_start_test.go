@@ -132,13 +132,11 @@ func names(t testing.TB, s *Server) []string {
 func admit(t testing.TB, through, joiner *Server) {
 	t.Helper()
 	add := &pb.MemberAddRequest{PeerURLs: []string{joiner.peer()}}
-	var err error
-	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
-		if _, err = connect(t, through).Call("Cluster/MemberAdd", add); err == nil {
-			return
-		}
-	}
-	t.Fatalf("not added: %v", err)
+	side := connect(t, through)
+	until(t, "the member is added", func() error {
+		_, err := side.Call("Cluster/MemberAdd", add)
+		return err
+	})
 }
 
 // expel removes a member from the cluster.
@@ -148,16 +146,15 @@ func expel(t testing.TB, through *Server, name string) {
 	r, err := side.Call("Cluster/MemberList", &pb.MemberListRequest{})
 	fine(t, err)
 	for _, m := range r.(*pb.MemberListResponse).Members {
-		if m.Name != name {
-			continue
-		}
-		for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
-			if _, err = side.Call("Cluster/MemberRemove", &pb.MemberRemoveRequest{ID: m.ID}); err == nil {
-				return
-			}
+		if m.Name == name {
+			until(t, name+" is removed", func() error {
+				_, err := side.Call("Cluster/MemberRemove", &pb.MemberRemoveRequest{ID: m.ID})
+				return err
+			})
+			return
 		}
 	}
-	t.Fatalf("%s is not removed: %v", name, err)
+	t.Fatalf("%s is not a member", name)
 }
 
 // founderCheckTimeout is how long a founder waits for the other members to say whether it has run before. No flag changes it.
@@ -305,12 +302,10 @@ func TestStartJoin(t *testing.T) {
 
 func awaitFile(t testing.TB, path string) {
 	t.Helper()
-	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(time.Millisecond) {
-		if _, err := os.Stat(path); err == nil {
-			return
-		}
-	}
-	t.Fatalf("%s is never made", path)
+	fine(t, repeatFor(patience, time.Millisecond, func() error {
+		_, err := os.Stat(path)
+		return err
+	}))
 }
 
 // TestStartWithoutDisk: a member that has lost its data must not vote under its

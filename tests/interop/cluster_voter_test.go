@@ -61,13 +61,13 @@ func addVoter(s *Side) string {
 // answers depends on both.
 func awaitNoLeader(t testing.TB, s *Side) {
 	t.Helper()
-	for end := time.Now().Add(patience); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
+	until(t, s.Program+" loses its leader", func() error {
 		r, err := pb.NewMaintenanceClient(s.Conn).Status(t.Context(), &pb.StatusRequest{})
-		if err == nil && r.Leader == 0 && !s.reachesOthers(t) {
-			return
+		if err == nil && (r.Leader != 0 || s.reachesOthers(t)) {
+			return errors.New(s.Log.Tail())
 		}
-	}
-	t.Fatalf("%s still has a leader\n%s", s.Program, s.Log.Tail())
+		return err
+	})
 }
 
 // reachesOthers says whether a member has connections to others.
@@ -222,10 +222,10 @@ func TestVoterThatNeverComes(t *testing.T) {
 		open[s.Program] = w
 		w.Add(1)
 		go func() { defer w.Done(); w.out = s.watchUntilEnd(true, patience) }()
-		eventually(t, "the watch has its event", func() bool {
+		until(t, "the watch has its event", holds(func() bool {
 			_, values := s.families(t)
 			return values["etcd_debugging_mvcc_watcher_total"] == "1" && values["etcd_debugging_mvcc_slow_watcher_total"] == "0"
-		})
+		}))
 	}
 	runSteps(t, p, []step{{"Cluster/MemberAdd", addVoter}})
 	for _, s := range []*Side{p.A, p.B} {

@@ -344,10 +344,10 @@ func TestSoleVoterThatStartsDamagedPromotesNoLearner(t *testing.T) {
 	})
 	client, reader := newClient(t, s), newClient(t, learner)
 	putAll(t, client, "last=1")
-	eventually(t, "the learner has caught up", func() bool {
+	until(t, "the learner has caught up", holds(func() bool {
 		r, err := reader.Get(timeout(), "last", clientv3.WithSerializable())
 		return err == nil && r.Count == 1
-	})
+	}))
 	promote := func() error { _, err := client.MemberPromote(timeout(), id); return err }
 	if err := promote(); !errors.Is(err, rpctypes.ErrMemberLearnerNotReady) {
 		t.Fatalf("the promotion: %v", err)

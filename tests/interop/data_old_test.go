@@ -13,7 +13,6 @@ import (
 	"sync"
 	"syscall"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
@@ -253,15 +252,13 @@ func listOf(t testing.TB, side *Side) []*pb.Member {
 
 func awaitStatus(t testing.TB, side *Side, wanted func(*pb.StatusResponse) bool) {
 	t.Helper()
-	for end := time.Now().Add(patience); ; time.Sleep(50 * time.Millisecond) {
+	until(t, "the status", func() error {
 		m, err := side.Call("Maintenance/Status", &pb.StatusRequest{})
-		if err == nil && wanted(m.(*pb.StatusResponse)) {
-			return
+		if err == nil && !wanted(m.(*pb.StatusResponse)) {
+			return fmt.Errorf("%v", m)
 		}
-		if time.Now().After(end) {
-			t.Fatalf("%v %v", m, err)
-		}
-	}
+		return err
+	})
 }
 
 // TestOldSnapshots: an old etcd's snapshot is restored by our tool, and etch

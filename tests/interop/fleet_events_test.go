@@ -113,9 +113,9 @@ func (f *fleet) beforeRestart(t testing.TB, position int) {
 	}
 	// On a slow machine, clients may still be logging in after the previous stop, and a failed login cancels a watch.
 	if f.plan.isShort {
-		eventually(t, "all watches have resumed", func() bool {
+		until(t, "all watches have resumed", holds(func() bool {
 			return !slices.ContainsFunc(f.watches, func(w *fleetWatch) bool { return !w.isConnected() })
-		})
+		}))
 	}
 }
 

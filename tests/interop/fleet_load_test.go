@@ -143,16 +143,6 @@ func (f *fleet) addClient(t testing.TB, i int) error {
 	return nil
 }
 
-// holdsWithin waits for a condition, and reports whether the condition came true.
-func holdsWithin(limit time.Duration, condition func() bool) bool {
-	return repeatFor(limit, 20*time.Millisecond, func() error {
-		if !condition() {
-			return context.DeadlineExceeded
-		}
-		return nil
-	}) == nil
-}
-
 // fleetDialer limits the clients' handshakes, and keeps track of their connections in order to break them.
 type fleetDialer struct {
 	mu    sync.Mutex

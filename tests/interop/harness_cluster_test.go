@@ -175,23 +175,6 @@ func (c *cluster) lead(t testing.TB, i int) {
 	})
 }
 
-// until repeats a step until it succeeds.
-func until(t testing.TB, what string, try func() error) {
-	t.Helper()
-	if err := repeatFor(patience, 20*time.Millisecond, try); err != nil {
-		t.Fatalf("%s: %v", what, err)
-	}
-}
-
-// repeatFor repeats a step until it succeeds or the time is over, and returns its last result.
-func repeatFor(limit, pause time.Duration, try func() error) error {
-	for end := time.Now().Add(limit); ; time.Sleep(pause) {
-		if err := try(); err == nil || time.Now().After(end) {
-			return err
-		}
-	}
-}
-
 // exchange stops a member and starts another program on its data.
 func (c *cluster) exchange(t testing.TB, i int, program string) {
 	t.Helper()

@@ -137,12 +137,12 @@ func (s *Server) metricSum(t testing.TB, name string) (sum float64) {
 // feeder waits until a member but these has a replica, and returns its place.
 func (c *cluster) feeder(t testing.TB, except ...int) (at int) {
 	t.Helper()
-	eventually(t, "a member has a replica", func() bool {
+	until(t, "a member has a replica", holds(func() bool {
 		at = slices.IndexFunc(c.places(), func(i int) bool {
 			return !slices.Contains(except, i) && c.members[i].metricSum(t, "etch_replica_feeds") > 0
 		})
 		return at >= 0
-	})
+	}))
 	return at
 }
 

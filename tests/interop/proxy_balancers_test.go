@@ -151,7 +151,7 @@ listen etcd
 `
 	for i, member := range c.members {
 		side := connect(t, member)
-		eventually(t, "the token is known", func() bool { return !strings.HasPrefix(side.callAs(root, "KV/Range", rng("k", "")), "error") })
+		until(t, "the token is known", holds(func() bool { return !strings.HasPrefix(side.callAs(root, "KV/Range", rng("k", "")), "error") }))
 		config += fmt.Sprintf("\tserver m%d %s\n", i, startNginx(t, member.Endpoint()).addr)
 	}
 	balancer := startBalancer(t, "haproxy", config, "-db", "-f")
@@ -161,7 +161,7 @@ listen etcd
 	first := ok[*pb.WatchResponse](t)(stream.Recv()).Header.MemberId
 
 	kv := pb.NewKVClient(conn)
-	eventually(t, "calls reach another member", func() bool {
+	until(t, "calls reach another member", holds(func() bool {
 		var hasMoved atomic.Bool
 		// More calls at once than nginx allows would make the proxy open a second connection.
 		concurrently(t, 100, func(int) error {
@@ -171,11 +171,11 @@ listen etcd
 			return nil
 		})
 		return hasMoved.Load()
-	})
-	eventually(t, "events come from another member", func() bool {
+	}))
+	until(t, "events come from another member", holds(func() bool {
 		s.must(t, root, "KV/Put", put("k", "v"))
 		return ok[*pb.WatchResponse](t)(stream.Recv()).Header.MemberId != first
-	})
+	}))
 }
 
 // Behind a balancer of single calls, a user's permission would be checked by one member while the events come from
@@ -195,7 +195,7 @@ func TestGrpcProxyDoesNotShareWatchesAcrossMembers(t *testing.T) {
 		for _, member := range c.members {
 			// A linearizable read waits until the member has applied the login.
 			side := connect(t, member)
-			eventually(t, "the token is known", func() bool { return !strings.HasPrefix(side.callAs(token, "KV/Range", rng("k", "")), "error") })
+			until(t, "the token is known", holds(func() bool { return !strings.HasPrefix(side.callAs(token, "KV/Range", rng("k", "")), "error") }))
 		}
 		stream := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(dialWithTokens(t, p.addr, token)).Watch(timeout()))
 		fine(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: wreq("k", "", 0)}}))

@@ -113,9 +113,9 @@ func TestProxyRestartKeepsLeasesLocksAndWatches(t *testing.T) {
 
 func awaitKeyCount(t *testing.T, client *clientv3.Client, prefix string, count int64) {
 	t.Helper()
-	eventually(t, fmt.Sprint(count, " keys in ", prefix), func() bool {
+	until(t, fmt.Sprint(count, " keys in ", prefix), holds(func() bool {
 		return ok[*clientv3.GetResponse](t)(client.Get(timeout(), prefix, clientv3.WithPrefix())).Count == count
-	})
+	}))
 }
 
 // A follower of etcd forwards the renewals of a stream one at a time, which would take two minutes here.
@@ -332,12 +332,12 @@ func TestGrpcProxyCachesWithoutWatchers(t *testing.T) {
 	s := startServer(t, "etch")
 	p := startGrpcProxy(t, "--endpoints", s.Endpoint())
 	c := p.client(t)
-	eventually(t, "an answer from memory", func() bool {
+	until(t, "an answer from memory", holds(func() bool {
 		for range 3 {
 			ok[*clientv3.GetResponse](t)(c.Get(timeout(), "k", clientv3.WithSerializable()))
 		}
 		return p.metric(t, "etcd_grpc_proxy_cache_hits_total") != "0"
-	})
+	}))
 	if watchers := s.metricSum(t, "etcd_debugging_mvcc_watcher_total"); watchers != 0 {
 		t.Errorf("%v watchers", watchers)
 	}

@@ -41,13 +41,13 @@ func TestGrpcProxyAnswersFromMemory(t *testing.T) {
 			if got := ok[*clientv3.GetResponse](t)(c.Get(ctx, "k")); string(got.Kvs[0].Value) != value {
 				t.Fatalf("a linearizable read has %s instead of %s", got.Kvs[0].Value, value)
 			}
-			eventually(t, "what was written past the proxy", func() bool { return read() == value })
-			eventually(t, "the same in a range", func() bool { return read(clientv3.WithPrefix()) == value })
+			until(t, "what was written past the proxy", holds(func() bool { return read() == value }))
+			until(t, "the same in a range", holds(func() bool { return read(clientv3.WithPrefix()) == value }))
 		}
-		eventually(t, "an answer from memory", func() bool {
+		until(t, "an answer from memory", holds(func() bool {
 			read()
 			return near.metric(t, "etcd_grpc_proxy_cache_hits_total") != "0"
-		})
+		}))
 		if near.metric(t, "etcd_grpc_proxy_cache_misses_total") == "0" {
 			t.Fatal("nothing was asked for")
 		}
@@ -63,7 +63,7 @@ func TestGrpcProxyAnswersFromMemory(t *testing.T) {
 			}
 		}
 		ok[*clientv3.DeleteResponse](t)(other.Delete(ctx, "k"))
-		eventually(t, "that it is gone", func() bool { return read() == "" })
+		until(t, "that it is gone", holds(func() bool { return read() == "" }))
 	})
 }
 
@@ -150,7 +150,7 @@ func TestGrpcProxyTLS(t *testing.T) {
 			_, err := c.Get(ctx, "k")
 			return err
 		}
-		eventually(t, "a client with a certificate", func() bool { return get(a.tlsConfig(t, a.sign(t, "client", nil))) == nil })
+		until(t, "a client with a certificate", holds(func() bool { return get(a.tlsConfig(t, a.sign(t, "client", nil))) == nil }))
 		old := a.tlsConfig(t, a.sign(t, "client", nil))
 		old.MaxVersion = tls.VersionTLS12
 		for name, config := range map[string]*tls.Config{

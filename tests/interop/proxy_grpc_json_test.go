@@ -267,12 +267,12 @@ func TestGrpcProxyRequireLeader(t *testing.T) {
 		for _, s := range w.members[1:] {
 			s.Launch(t)
 		}
-		eventually(t, "a put", func() bool {
+		until(t, "a put", holds(func() bool {
 			ctx, cancel := context.WithTimeout(context.Background(), patience)
 			defer cancel()
 			_, err := c.Put(ctx, "k", "v")
 			return err == nil
-		})
+		}))
 		if events := collect(t, content, 1); string(events[0].Kv.Value) != "v" {
 			t.Fatal(events[0])
 		}

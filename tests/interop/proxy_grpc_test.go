@@ -431,23 +431,14 @@ func TestGrpcProxiesRegister(t *testing.T) {
 				return true
 			}
 		}
-		eventually(t, "both are listed", seen(one, two))
+		until(t, "both are listed", holds(seen(one, two)))
 		c := one.client(t)
-		eventually(t, "a client finds both", func() bool {
+		until(t, "a client finds both", holds(func() bool {
 			return c.Sync(context.Background()) == nil && len(c.Endpoints()) == 2
-		})
+		}))
 		fine(t, two.cmd.Process.Kill())
-		eventually(t, "one that is gone is not listed", seen(one))
+		until(t, "one that is gone is not listed", holds(seen(one)))
 	})
-}
-
-func eventually(t testing.TB, what string, come func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(patience); !come(); time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("in vain: %s", what)
-		}
-	}
 }
 
 // The command line refuses what etcd refuses, in its words.

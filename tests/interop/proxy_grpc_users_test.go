@@ -117,7 +117,7 @@ func TestGrpcProxyOwnUser(t *testing.T) {
 	p.await(t, "registered session with lease")
 	for _, proxy := range []*frontend{p, leasing} {
 		side := &Side{Server: s.Server, Conn: dialAt(t, proxy.addr)}
-		eventually(t, "a refusal", func() bool { return strings.Contains(side.callAs("", "KV/Range", rng("k", "")), "user name is empty") })
+		until(t, "a refusal", holds(func() bool { return strings.Contains(side.callAs("", "KV/Range", rng("k", "")), "user name is empty") }))
 	}
 	member := newServer(t, "etch", "--bcrypt-cost=4")
 	member.Args = append(member.Args, "--advertise-client-urls=http://"+member.Endpoint())
@@ -146,13 +146,13 @@ func TestGrpcProxyKeepsItsNamelessCertificate(t *testing.T) {
 	fine(t, os.Rename(named.key, own.key))
 	s.Restart(t, syscall.SIGKILL)
 	for _, side := range sides {
-		eventually(t, "a refusal", func() bool {
+		until(t, "a refusal", holds(func() bool {
 			got := side.callAs("", "KV/Range", rng("k", ""))
 			if !strings.HasPrefix(got, "error") {
 				t.Fatal("a client without a login reads: ", got)
 			}
 			return strings.Contains(got, "permission denied") || strings.Contains(got, "user name is empty")
-		})
+		}))
 	}
 }
 
@@ -161,9 +161,9 @@ func TestGrpcProxyPagesForApplications(t *testing.T) {
 	s := startServer(t, "etch")
 	p := startGrpcProxy(t, "--endpoints", s.Endpoint(), "--cors=https://ours.test")
 	for _, page := range []string{"/version", "/livez", "/readyz"} {
-		eventually(t, page+" as a member has it", func() bool {
+		until(t, page+" as a member has it", holds(func() bool {
 			return fmt.Sprint(httpGet(t, "http://"+p.addr+page)) == fmt.Sprint(httpGet(t, "http://"+s.Endpoint()+page))
-		})
+		}))
 	}
 	members := func(p *frontend, origin string) (string, string) {
 		request := ok[*http.Request](t)(http.NewRequest("POST", "http://"+p.addr+"/v3/cluster/member/list", strings.NewReader("{}")))

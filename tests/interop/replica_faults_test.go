@@ -107,7 +107,7 @@ func TestReplicaWithoutALeader(t *testing.T) {
 			givesUp(clientv3.OpPut("given up", "later"))
 			givesUp(clientv3.OpGet("key"))
 			readsValue(t, client, "key", "before", clientv3.WithSerializable())
-			eventually(t, "the lag grows", func() bool { return r.metricSum(t, "etch_replica_lag_milliseconds") > 3000 })
+			until(t, "the lag grows", holds(func() bool { return r.metricSum(t, "etch_replica_lag_milliseconds") > 3000 }))
 
 			c.members[members-1].Start(t)
 			awaitPageCode(t, r.Server, "/readyz", 200)
@@ -249,13 +249,13 @@ func TestReplicaExplainsAFailedCopy(t *testing.T) {
 	r := newReplica(t, "r", []string{"http://" + link.Listen})
 	r.Launch(t)
 	r.isUnready(t, "copies the database")
-	eventually(t, "the copy is counted", func() bool { return r.metricSum(t, "etch_replica_copies_total") == 1 })
+	until(t, "the copy is counted", holds(func() bool { return r.metricSum(t, "etch_replica_copies_total") == 1 }))
 	for range 20 {
 		putValue(t, client, "busy", value)
 	}
 	r.isUnready(t, "attempt 1 has failed: the writes during the copy exceeded")
 	clusterPrints(t, c, 0, "--memory-limit", "status", "--peer-url", c.peers[0])
-	eventually(t, "the second copy is counted", func() bool { return r.metricSum(t, "etch_replica_copies_total") == 2 })
+	until(t, "the second copy is counted", holds(func() bool { return r.metricSum(t, "etch_replica_copies_total") == 2 }))
 }
 
 func TestReplicaWithDamage(t *testing.T) {
@@ -323,7 +323,7 @@ func TestReplicaThatIsSilentIsDropped(t *testing.T) {
 	r.Pause(t)
 	putValue(t, c.client(t), "key", "meanwhile")
 	c.members[0].says(t, "a replica has disconnected")
-	eventually(t, "the feed ends", func() bool { return c.members[0].metricSum(t, "etch_replica_feeds") == 0 })
+	until(t, "the feed ends", holds(func() bool { return c.members[0].metricSum(t, "etch_replica_feeds") == 0 }))
 	fine(t, r.cmd.Process.Signal(syscall.SIGCONT))
 	readsValue(t, newClient(t, r.Server), "key", "meanwhile")
 }

@@ -34,13 +34,13 @@ func TestReplicaRenewsInBatchesUnderAnyLeader(t *testing.T) {
 			ids := ok[[]byte](t)(binary.Append(nil, binary.BigEndian, slices.Repeat([]int64{1, 2, 3}, 20)))
 			want := ok[[]byte](t)(binary.Append(nil, binary.BigEndian, slices.Repeat([]int64{601, 602, 603}, 20)))
 			for _, source := range []string{c.peers[1], startReplica(t, "parent", c.peers[1:]).feed} {
-				eventually(t, source+" renews the whole batch", func() bool {
+				until(t, source+" renews the whole batch", holds(func() bool {
 					request := ok[*http.Request](t)(http.NewRequestWithContext(timeout(), "POST", source+"/etch/leases/renew", bytes.NewReader(ids)))
 					request.Header.Set("X-Etch-Relay", "1")
 					response := ok[*http.Response](t)(http.DefaultClient.Do(request))
 					defer response.Body.Close()
 					return bytes.Equal(ok[[]byte](t)(io.ReadAll(response.Body)), want)
-				})
+				}))
 			}
 		})
 	}
@@ -64,7 +64,7 @@ func TestReplicaRestartKeepsLeasesLocksAndWatches(t *testing.T) {
 		_, err := locks.Lock(t.Context(), waiter)
 		ended <- err
 	}()
-	eventually(t, "the second client waits", func() bool { return queue().Count == 2 })
+	until(t, "the second client waits", holds(func() bool { return queue().Count == 2 }))
 	events := client.Watch(timeout(), "key", clientv3.WithCreatedNotify())
 	<-events
 

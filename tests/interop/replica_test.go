@@ -74,10 +74,10 @@ func (tree *replicaTree) leases(t *testing.T) {
 	if before <= 0 || before > 595 {
 		t.Fatalf("%d s are left", before)
 	}
-	eventually(t, "a renewal reaches the leader", func() bool {
+	until(t, "a renewal reaches the leader", holds(func() bool {
 		ok[*clientv3.LeaseKeepAliveResponse](t)(child.KeepAliveOnce(timeout(), long))
 		return ok[*clientv3.LeaseTimeToLiveResponse](t)(voters.TimeToLive(timeout(), long)).TTL > before
-	})
+	}))
 }
 
 func (tree *replicaTree) locks(t *testing.T) {
@@ -94,9 +94,9 @@ func (tree *replicaTree) locks(t *testing.T) {
 		next, err = waiter.Lock(timeout(), second)
 		done <- err
 	}()
-	eventually(t, "the second client waits", func() bool {
+	until(t, "the second client waits", holds(func() bool {
 		return ok[*clientv3.GetResponse](t)(voters.Get(timeout(), "lock/", clientv3.WithPrefix())).Count == 2
-	})
+	}))
 	freed := ok[*v3lockpb.UnlockResponse](t)(holder.Unlock(timeout(), &v3lockpb.UnlockRequest{Key: held.Key}))
 	if fine(t, <-done); next.Header.Revision < freed.Header.Revision {
 		t.Errorf("locked at revision %d, and freed at %d", next.Header.Revision, freed.Header.Revision)
@@ -106,11 +106,11 @@ func (tree *replicaTree) locks(t *testing.T) {
 func (tree *replicaTree) monitoring(t *testing.T) {
 	revision, source := putValue(t, tree.client(t), "last", "yes"), tree.name(tree.source)
 	for _, s := range []*Server{tree.members[tree.source], tree.parent.Server} {
-		eventually(t, s.name()+" counts its replica", func() bool {
+		until(t, s.name()+" counts its replica", holds(func() bool {
 			return s.metricSum(t, "etch_replica_feeds") == 1 && s.metricSum(t, "etch_replica_sent_bytes_total") > 0
-		})
+		}))
 	}
-	eventually(t, "no lag", func() bool { return tree.child.metricSum(t, "etch_replica_lag_entries") == 0 })
+	until(t, "no lag", holds(func() bool { return tree.child.metricSum(t, "etch_replica_lag_entries") == 0 }))
 	want := fmt.Sprintf("[{child parent %d} {parent %s %[1]d}]", revision, source)
 	lists := func(page string) error {
 		var status struct {
@@ -209,10 +209,10 @@ func TestReplicaHasTheQuotaOfItsSource(t *testing.T) {
 	c := runSources(t, 1, "--quota-backend-bytes=1000000")
 	r := startReplica(t, "r", c.peers)
 	client := newClient(t, r.Server)
-	eventually(t, "the voter raises NOSPACE", func() bool {
+	until(t, "the voter raises NOSPACE", holds(func() bool {
 		_, err := client.Put(timeout(), "key", strings.Repeat("x", 100_000))
 		return errors.Is(err, rpctypes.ErrNoSpace)
-	})
+	}))
 	for _, alarm := range ok[*clientv3.AlarmResponse](t)(client.AlarmList(timeout())).Alarms {
 		if alarm.MemberID != c.id(t, 0) {
 			t.Errorf("an alarm of no member: %v", alarm)
@@ -228,10 +228,10 @@ func TestReplicaHasTheQuotaOfItsSource(t *testing.T) {
 
 	child := startReplica(t, "child", []string{r.feed})
 	restartWith("--quota-backend-bytes=9000000")
-	eventually(t, "it has the new quota", func() bool {
+	until(t, "it has the new quota", holds(func() bool {
 		status, err := client.Status(timeout(), child.own())
 		return err == nil && status.DbSizeQuota == 9_000_000
-	})
+	}))
 	restartWith("--max-learners=3")
 	r.says(t, "discarding the replica's data", "--max-learners")
 }

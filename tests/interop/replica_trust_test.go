@@ -32,10 +32,10 @@ func (r readReplica) isRefused(t *testing.T, source *Server, cause string) {
 
 func (r readReplica) hasNoData(t *testing.T) {
 	t.Helper()
-	eventually(t, r.name()+" has no database", func() bool {
+	until(t, r.name()+" has no database", holds(func() bool {
 		_, err := os.Stat(databaseOf(r.files()))
 		return errors.Is(err, fs.ErrNotExist)
-	})
+	}))
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
 	if _, err := newClient(t, r.Server).Get(ctx, "key", clientv3.WithSerializable()); err == nil || !repeated(err) {
@@ -93,7 +93,7 @@ func TestReplicaWithAPassword(t *testing.T) {
 	updated.hasCopied(t, 1)
 
 	file(t, dir, "outdated", "new")
-	eventually(t, "the file is read again", func() bool { return strings.HasPrefix((&Side{Server: outdated.Server}).page("/readyz"), "200") })
+	until(t, "the file is read again", holds(func() bool { return strings.HasPrefix((&Side{Server: outdated.Server}).page("/readyz"), "200") }))
 	readsValue(t, userClient(t, outdated.Server, "ann"), "own", "yes")
 }
 
@@ -192,9 +192,9 @@ func TestReplicaOfAnObserverWithTheCertificateOfAUser(t *testing.T) {
 	o.observe(t, member...)
 	withUsers(t, o.voters, "shop", "shop/")
 	side := connect(t, o.us)
-	eventually(t, "the observer has users", func() bool {
+	until(t, "the observer has users", holds(func() bool {
 		return strings.Contains(side.callAs("", "KV/Range", rng("key", "")), "user name is empty")
-	})
+	}))
 
 	r := newReplica(t, "shop", c.peers[o.at:], ca.peerFlags(t, "shop")...)
 	r.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))

@@ -95,7 +95,7 @@ func TestDrainSendsClientsAwayInTurn(t *testing.T) {
 			fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
 			logs(t, s.Log, "still draining clients")
 			servesButIsNotReady(t, s)
-			eventually(t, "the oldest clients have left", func() bool { return countFailing(all[:2]) == 2 })
+			until(t, "the oldest clients have left", holds(func() bool { return countFailing(all[:2]) == 2 }))
 			if failing := countFailing(all[crowd-20:]); failing > 0 {
 				t.Errorf("%d of the newest clients have left too", failing)
 			}
@@ -249,7 +249,7 @@ func TestDrainMovesTheWatchersOfAProxyInTurn(t *testing.T) {
 	ok[*clientv3.CompactResponse](t)(writer.Compact(timeout(), putValue(t, writer, "other", "")))
 	before := logins()
 	fine(t, c.members[at].cmd.Process.Signal(syscall.SIGTERM))
-	eventually(t, "the first clients have logged in", func() bool { return logins() >= before+3 })
+	until(t, "the first clients have logged in", holds(func() bool { return logins() >= before+3 }))
 	logs(t, c.members[at].Log, "still draining clients")
 	if count := logins() - before; count > crowd/2 {
 		t.Errorf("%d clients have logged in at once", count)
@@ -268,7 +268,7 @@ func TestDrainMovesTheRenewalsOfAProxyInTurn(t *testing.T) {
 	side := connect(t, c.members[0])
 	side.enableAuth(t)
 	p := startGrpcProxy(t, "--endpoints", strings.Join(c.endpoints(), ","), "--threads=1")
-	eventually(t, "the proxy uses both members", func() bool { return p.log.of("connected with an endpoint") == 2 })
+	until(t, "the proxy uses both members", holds(func() bool { return p.log.of("connected with an endpoint") == 2 }))
 	conn := dialAt(t, p.addr)
 	var all []renewer
 	for startedCalls(t, c.members[0], "LeaseKeepAlive") < crowd {
@@ -279,7 +279,7 @@ func TestDrainMovesTheRenewalsOfAProxyInTurn(t *testing.T) {
 	before := startedCalls(t, c.members[1], "LeaseKeepAlive")
 	moved := func() int { return startedCalls(t, c.members[1], "LeaseKeepAlive") - before }
 	fine(t, c.members[0].cmd.Process.Signal(syscall.SIGTERM))
-	eventually(t, "the first streams have moved", func() bool { return moved() >= 3 })
+	until(t, "the first streams have moved", holds(func() bool { return moved() >= 3 }))
 	logs(t, c.members[0].Log, "still draining clients")
 	if count := moved(); count > crowd/2 {
 		t.Errorf("%d streams have moved at once", count)

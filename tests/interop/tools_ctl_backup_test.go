@@ -146,7 +146,7 @@ func TestBackupGoesOnToAnotherMember(t *testing.T) {
 	newOperator(t, stalls).soon("backup --timeout=1s "+dir, lastLine("Error: no backup was saved: timed out after 1s", 1))
 
 	l := live(t, s, linkTo(t, "etchctl"), []string{"ETCDCTL_ENDPOINTS=" + stalls}, "backup", dir, "--stall-timeout=1h", "--command-timeout=1m")
-	awaitYes(t, func() (bool, string) { return len(filesIn(t, dir)) > 0, "no temporary file" })
+	until(t, "a temporary file appears", holds(func() bool { return len(filesIn(t, dir)) > 0 }))
 	l.cmd.Process.Signal(syscall.SIGTERM)
 	if out := l.end(); !strings.Contains(out, "interrupted") || len(filesIn(t, dir)) > 0 {
 		t.Fatalf("%v\n%s", filesIn(t, dir), out)

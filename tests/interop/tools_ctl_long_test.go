@@ -9,6 +9,7 @@ import (
 	"io"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -55,7 +56,7 @@ func TestCtlMirror(t *testing.T) {
 		fmt.Sprint("--dial-timeout=", patience))
 	// As etcdctl asks: for the destination's password first.
 	l.say("writer\nreader\n")
-	same := func() (bool, string) {
+	same := func() error {
 		want := ok[*clientv3.GetResponse](t)(source.Get(t.Context(), "p/", clientv3.WithPrefix()))
 		got := ok[*clientv3.GetResponse](t)(copied.Get(t.Context(), "", clientv3.WithPrefix()))
 		var wanted, found []string
@@ -65,9 +66,12 @@ func TestCtlMirror(t *testing.T) {
 		for _, kv := range got.Kvs {
 			found = append(found, string(kv.Key)+"="+string(kv.Value))
 		}
-		return strings.Join(wanted, " ") == strings.Join(found, " "), fmt.Sprintf("%q, not %q; errors: %s", found, wanted, l.errs.String())
+		if !slices.Equal(wanted, found) {
+			return fmt.Errorf("%q, not %q; errors: %s", found, wanted, l.errs.String())
+		}
+		return nil
 	}
-	awaitYes(t, same)
+	until(t, "the mirror has the keys", same)
 	put("p/new", "1")
 	var ops []clientv3.Op
 	for i := range 20 {
@@ -77,7 +81,7 @@ func TestCtlMirror(t *testing.T) {
 	fine(t, err)
 	_, err = source.Delete(t.Context(), "p/00", clientv3.WithPrefix())
 	fine(t, err)
-	awaitYes(t, same)
+	until(t, "the mirror has the keys", same)
 	fine(t, l.cmd.Process.Signal(syscall.SIGKILL))
 	l.end()
 }
@@ -203,20 +207,6 @@ func TestCtlPasswordInterrupted(t *testing.T) {
 		late.Stop()
 		if said := log.String(); !strings.Contains(said, "status 255") || !strings.Contains(said, " echo ") {
 			t.Errorf("%q: %s", key, said)
-		}
-	}
-}
-
-// awaitYes asks again and again until the answer is yes; how it is otherwise.
-func awaitYes(t testing.TB, question func() (bool, string)) {
-	t.Helper()
-	for end := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-		yes, how := question()
-		if yes {
-			return
-		}
-		if time.Now().After(end) {
-			t.Fatalf("never: %s", how)
 		}
 	}
 }

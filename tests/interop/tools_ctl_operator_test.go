@@ -4,6 +4,7 @@ package interop
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -45,9 +46,11 @@ func TestReplaceAMemberByName(t *testing.T) {
 	o.soon("member status -w json"+briefly, `"name":"m2",[^}]*"reached":false}.*\n--\nError: m2: .*refused\n--\nexit status 1$`)
 	// The addition would succeed at a member that has not noticed the loss yet.
 	for _, s := range c.members[:2] {
-		awaitYes(t, func() (bool, string) {
-			log := s.Log.String()
-			return strings.Count(log, "peer became active")-strings.Count(log, "peer became inactive") < 2, s.Log.Tail()
+		until(t, "the member notices the loss", func() error {
+			if log := s.Log.String(); strings.Count(log, "peer became active")-strings.Count(log, "peer became inactive") >= 2 {
+				return errors.New(s.Log.Tail())
+			}
+			return nil
 		})
 	}
 	unused := fmt.Sprintf(" --peer-urls=http://127.0.0.1:%d", freePort(t))

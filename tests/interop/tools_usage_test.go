@@ -262,7 +262,7 @@ func TestWaitersAreWatchers(t *testing.T) {
 			return ok[*clientv3.GetResponse](t)(c.Get(ctx, "queue/", clientv3.WithPrefix())).Count == want
 		}
 	}
-	eventually(t, "somebody waits", queued(2))
+	until(t, "somebody waits", holds(queued(2)))
 	_, err := lock()
 	limited(t, err, full)
 	_, err = elections.Campaign(ctx, &epb.CampaignRequest{Name: []byte("queue")})
@@ -270,7 +270,7 @@ func TestWaitersAreWatchers(t *testing.T) {
 	if err := watch(); err == nil || !strings.Contains(err.Error(), full) {
 		t.Errorf("there is room for a watcher beside the one who waits: %v", err)
 	}
-	eventually(t, "who was refused has left the queue", queued(2))
+	until(t, "who was refused has left the queue", holds(queued(2)))
 	ok[*lpb.UnlockResponse](t)(locks.Unlock(ctx, &lpb.UnlockRequest{Key: held.Key}))
 	fine(t, <-granted)
 	fine(t, watch())

@@ -39,12 +39,12 @@ func TestTracingShowsWhereAWriteIsStuck(t *testing.T) {
 		before := leader.metricSum(t, metric)
 		traces[phase] = newTraceID()
 		go kv.Put(traces[phase].context(), put(phase, "1"))
-		eventually(t, metric+" grows", func() bool { return leader.metricSum(t, metric) > before })
+		until(t, metric+" grows", holds(func() bool { return leader.metricSum(t, metric) > before }))
 		stuckAt[phase] = uint64(time.Now().UnixNano())
 	}
 	follower.Pause(t)
 	write("commit", "etcd_disk_wal_write_bytes_total")
-	eventually(t, "the leader steps down", func() bool { return leader.metricSum(t, "etcd_server_has_leader") == 0 })
+	until(t, "the leader steps down", holds(func() bool { return leader.metricSum(t, "etcd_server_has_leader") == 0 }))
 	write("wait", "grpc_server_started_total")
 	fine(t, follower.cmd.Process.Signal(syscall.SIGCONT))
 	for phase, id := range traces {
@@ -107,7 +107,7 @@ func TestTracingResumesWhenTheCollectorIsBack(t *testing.T) {
 	overflowSpans(t, s)
 	seen(t, s.Server, "failed to export spans")
 	c.start(t)
-	eventually(t, "the queued spans arrive", func() bool { return len(c.all()) > 512 })
+	until(t, "the queued spans arrive", holds(func() bool { return len(c.all()) > 512 }))
 	// Each of these spans has 3 KiB of keys. The queue holds 4 MiB, and one batch was being sent.
 	if kept := len(flushSpans(t, s, c).named("range")); kept > 4096/3+512 {
 		t.Errorf("the server has kept the spans of %d reads", kept)
@@ -127,7 +127,7 @@ func TestTracingDoesNotWaitForAHangingCollector(t *testing.T) {
 	s := connect(t, startServer(t, "etch", c.start(t).flags(sampleAll)...))
 	overflowSpans(t, s)
 	s.Conn.Close()
-	eventually(t, "an export hangs", func() bool { return running.Load() > 0 })
+	until(t, "an export hangs", holds(func() bool { return running.Load() > 0 }))
 	logged, began := len(s.Log.String()), time.Now()
 	s.Stop(t, syscall.SIGTERM)
 	t.Log("the stop took ", time.Since(began))
@@ -140,13 +140,13 @@ func TestTracingDoesNotWaitForAHangingCollector(t *testing.T) {
 func TestTracingSendsTheLastSpansAtAStop(t *testing.T) {
 	t.Parallel()
 	// A busy machine can miss the short time that the last export has.
-	eventually(t, "the span of the last call arrives", func() bool {
+	until(t, "the span of the last call arrives", holds(func() bool {
 		s, c := startTraced(t, "etch", sampleAll)
 		s.must(t, "", "KV/Put", put("a", "1"))
 		s.Conn.Close()
 		s.Stop(t, syscall.SIGTERM)
 		return len(c.all().named(putSpan)) == 1
-	})
+	}))
 }
 
 func TestTracingRetriesOnlyTransientErrors(t *testing.T) {

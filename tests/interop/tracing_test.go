@@ -190,9 +190,9 @@ func TestTracingContinuesThroughProxyAndGateway(t *testing.T) {
 	fine(t, err)
 	socket.Close()
 	for name, id := range traces {
-		eventually(t, name+" continues the trace", func() bool {
+		until(t, name+" continues the trace", holds(func() bool {
 			return strings.HasPrefix(c.all().of(id).tree(clientSpanID, "", func(s receivedSpan) string { return s.TraceState }), "shop=1\n  shop=1")
-		})
+		}))
 	}
 }
 
