@@ -94,6 +94,7 @@ func (c *nodeCluster) expectStaticPod(image, server string) {
 func (c *nodeCluster) restores() {
 	c.must("kubectl create configmap before-backup")
 	c.m1.must("etchctl backup /var/backups/etch && cp /var/backups/etch/*.db backup.db")
+	c.m1.must("etchutl bump-amount backup.db > bump")
 	c.must("kubectl create configmap after-backup")
 	c.stopControlPlane()
 	c.enter("mkdir -p /etc/kubernetes/stopped")
