@@ -55,7 +55,7 @@ func scenarios(t testing.TB) []scenario {
 }
 
 // deliberate holds the lines in which the two clients are meant to differ, as
-// docs/developers/rust-client.md says: clientv3's first, then ours.
+// crates/client/clientv3.md says: clientv3's first, then ours.
 var deliberate = map[string][2]string{
 	// A client without endpoints can do nothing, so ours keeps those that it has.
 	"endpoints: endpoints none on=x": {"ok", "invalid"},

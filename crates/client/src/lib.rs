@@ -23,6 +23,30 @@
 //! As in `clientv3`, connections go through the proxy that `HTTPS_PROXY` names, except to loopback addresses and to the
 //! hosts in `NO_PROXY`.
 //!
+//! # Stability
+//!
+//! | Types | What a later release can change | What that means for your code |
+//! |---|---|---|
+//! | `Error`, `CallOptions`, `WatchSpec`, `Tls`, builders | It can add variants, fields and methods. | Give each `match` a `_` arm. |
+//! | `Config`, `Refusal`, `WatchResponse`, the other plain structs and enums | It can only add methods. | Struct literals and exhaustive matches keep compiling. |
+//! | `EtcdError` | It adds no variants. | A new server error arrives as a `Refusal` with its code and text, and with `error: None`. |
+//! | the traits `Kv`, `Lease`, `Watcher` | It can add methods that have a default. | Your implementations keep compiling. |
+//! | messages in `pb` and `etchpb` | It can add new fields of the protocol. | Build messages with `..Default::default()`. |
+//!
+//! The API uses types of `bytes` 1, `prost` 0.14 and `rustls` 0.23 (in `Tls::load`). All types implement `Debug`, and the
+//! `Debug` output hides passwords, tokens and PEM text.
+//!
+//! # Spans and metrics
+//!
+//! The client creates `tracing` spans at the level debug: `etch_client.call`, `etch_client.dial`, `etch_client.stream` and
+//! `etch_client.open`. It reports these metrics to the recorder of the crate `metrics`:
+//!
+//! | Metric | Labels |
+//! |---|---|
+//! | `etch_client_calls_total` | `method`, `outcome`: `ok`, `refused`, `no_endpoint`, `deadline`, `unknown`, `other` |
+//! | `etch_client_call_seconds` (histogram), `etch_client_streams_opened_total` | `method` |
+//! | `etch_client_connections_total`, `etch_client_watch_streams_broken_total`, `etch_client_keep_alive_streams_broken_total` | |
+//!
 #![doc = include_str!("../clientv3.md")]
 #![forbid(unsafe_code)]
 #![warn(missing_debug_implementations)]
