@@ -1,4 +1,4 @@
-//! Runs the Rust examples of the guides in `docs/developers`, each against an empty server.
+//! Runs the Rust examples of the guides in `docs/developers` and of the README, each against an empty server.
 //! `generated/manual.rs` has a function and a test for each example. `TestGuides` in `tests/interop`
 //! runs the examples in Go and Python, and takes the member away from all long-running examples.
 
@@ -118,10 +118,11 @@ async fn change_and_compact(client: &Client, proxy: &Proxy) {
 #[test]
 fn the_tests_are_the_examples_of_the_guides() {
     let crate_dir = env!("CARGO_MANIFEST_DIR");
-    let mut tests = "// Generated from docs/developers by `cargo xtask generate`.\n".to_owned();
-    for page in PAGES {
-        let text = std::fs::read_to_string(format!("{crate_dir}/../../docs/developers/{page}.md"))
-            .expect("the page exists");
+    let mut tests = "// Generated from the manual by `cargo xtask generate`.\n".to_owned();
+    let guides = PAGES.map(|page| (page, format!("docs/developers/{page}.md")));
+    for (page, path) in guides.into_iter().chain([("readme", "README.md".to_owned())]) {
+        let text =
+            std::fs::read_to_string(format!("{crate_dir}/../../{path}")).expect("the page exists");
         for (number, part) in (1..).zip(text.split("\n```rust").skip(1)) {
             let (kind, rest) = part.split_once('\n').expect("code follows the fence");
             let (code, _) = rest.split_once("\n```").expect("a closing fence");

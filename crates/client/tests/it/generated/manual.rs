@@ -1,4 +1,4 @@
-// Generated from docs/developers by `cargo xtask generate`.
+// Generated from the manual by `cargo xtask generate`.
 async fn connecting_1(client: Client) -> Outcome {
 let client = etch_client::Client::connect(["127.0.0.1:2379"]).await?;
 Ok(()) }
@@ -135,3 +135,10 @@ client
 assert_eq!(client.get("shop/order/7").await?.kvs[0].value, "apples");
 Ok(()) }
 #[test] fn runs_rust_client_2() { run("rust-client", rust_client_2); }
+async fn readme_1(client: Client) -> Outcome {
+let cluster = etch_server::Cluster::start(3)?; // three members in this process
+let client = cluster.client().await?;
+client.put("greeting", "hello").await?;
+assert_eq!(client.get("greeting").await?.kvs[0].value, "hello");
+Ok(()) }
+#[test] fn runs_readme_1() { run("readme", readme_1); }
