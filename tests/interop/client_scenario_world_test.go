@@ -7,8 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"net"
 	"strconv"
 	"strings"
 	"sync"
@@ -311,32 +309,26 @@ func (w *world) leader() int {
 // proxy passes bytes on between a client and a member, until it is told
 // otherwise: "cut" closes all connections, "hold" holds the answers back.
 type proxy struct {
-	addr  string
-	mu    sync.Mutex
-	turn  *sync.Cond
-	mode  string
-	at    string
-	conns map[net.Conn]struct{}
+	*relay
+	mu   sync.Mutex
+	turn *sync.Cond
+	mode string
+	at   string
 }
 
 func newProxy(t testing.TB, to string) *proxy {
 	t.Helper()
-	l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", freePort(t)))
-	for err != nil { // Another process was faster.
-		l, err = net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", freePort(t)))
-	}
-	p := &proxy{addr: l.Addr().String(), at: to, conns: map[net.Conn]struct{}{}}
+	p := &proxy{at: to}
 	p.turn = sync.NewCond(&p.mu)
-	t.Cleanup(func() { l.Close(); p.set("cut") })
-	go func() {
-		for {
-			c, err := l.Accept()
-			if err != nil {
-				return
-			}
-			go p.serve(c)
+	p.relay = startRelay(t, fmt.Sprint("127.0.0.1:", freePort(t)), func(relayClient) relayRoute {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if p.mode == "cut" {
+			return relayRoute{}
 		}
-	}()
+		return relayRoute{target: p.at, answers: p.holdBack}
+	})
+	t.Cleanup(func() { p.set("cut") })
 	return p
 }
 
@@ -345,9 +337,7 @@ func (p *proxy) set(mode string) {
 	defer p.mu.Unlock()
 	p.mode = mode
 	if mode == "cut" {
-		for c := range p.conns {
-			c.Close()
-		}
+		p.closeConnections()
 	}
 	p.turn.Broadcast()
 }
@@ -358,57 +348,11 @@ func (p *proxy) to(at string) {
 	p.at = at
 }
 
-// enter counts the connections of a pair, unless all are cut.
-func (p *proxy) enter(pair ...net.Conn) bool {
+func (p *proxy) holdBack(answer []byte) []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.mode == "cut" {
-		return false
+	for p.mode == "hold" {
+		p.turn.Wait()
 	}
-	for _, c := range pair {
-		p.conns[c] = struct{}{}
-	}
-	return true
-}
-
-func (p *proxy) serve(client net.Conn) {
-	defer client.Close()
-	p.mu.Lock()
-	at := p.at
-	p.mu.Unlock()
-	server, err := net.Dial("tcp", at)
-	if err != nil {
-		return
-	}
-	defer server.Close()
-	if !p.enter(client, server) {
-		return
-	}
-	done := make(chan struct{}, 2)
-	go func() { io.Copy(server, client); done <- struct{}{} }()
-	go func() { p.answers(client, server); done <- struct{}{} }()
-	<-done
-	p.mu.Lock()
-	delete(p.conns, client)
-	delete(p.conns, server)
-	p.mu.Unlock()
-}
-
-// answers passes on what the server says, or holds it back.
-func (p *proxy) answers(client, server net.Conn) {
-	buffer := make([]byte, 64<<10)
-	for {
-		n, err := server.Read(buffer)
-		if err != nil {
-			return
-		}
-		p.mu.Lock()
-		for p.mode == "hold" {
-			p.turn.Wait()
-		}
-		p.mu.Unlock()
-		if _, err := client.Write(buffer[:n]); err != nil {
-			return
-		}
-	}
+	return answer
 }

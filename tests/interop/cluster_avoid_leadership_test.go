@@ -5,10 +5,8 @@ package interop
 import (
 	"bytes"
 	"fmt"
-	"net"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -21,37 +19,18 @@ const (
 
 // moveAway puts a relay before each peer port. The relays delay raft's connections to and from the member far.
 func (c *cluster) moveAway(t *testing.T, far int, roundTrip time.Duration) {
-	for i, s := range c.members {
-		target := fmt.Sprint("127.0.0.1:", freePort(t))
-		setFlag(s, "--listen-peer-urls", "http://"+target)
-		listener := ok[net.Listener](t)(net.Listen("tcp", strings.TrimPrefix(c.peers[i], "http://")))
-		t.Cleanup(func() { listener.Close() })
-		relay := func(peer net.Conn) {
-			defer peer.Close()
-			member, err := net.Dial("tcp", target)
-			if err != nil {
-				return
-			}
-			defer member.Close()
+	for i := range c.members {
+		advertised, hidden := c.hidePeerPort(t, i)
+		distant := fleetLink{Listen: fmt.Sprint("127.0.0.1:", freePort(t)), Target: hidden, Delay: roundTrip / 2}
+		distant.start(t)
+		startRelay(t, advertised, func(peer relayClient) relayRoute {
 			// The headers of the first request have the sender's peer URL.
-			head := make([]byte, 4096)
-			size, _ := peer.Read(head)
-			link := &linkDirection{}
-			if i == far || bytes.Contains(head[:size], []byte(c.peers[far]+"\r\n")) {
-				link.Delay = roundTrip / 2
+			peer.input.Peek(1)
+			if head, _ := peer.input.Peek(peer.input.Buffered()); i == far || bytes.Contains(head, []byte(c.peers[far]+"\r\n")) {
+				return relayRoute{target: distant.Listen}
 			}
-			time.Sleep(link.Delay)
-			member.Write(head[:size])
-			var directions sync.WaitGroup
-			directions.Go(func() { link.forward(member, peer) })
-			link.forward(peer, member)
-			directions.Wait()
-		}
-		go func() {
-			for peer, err := listener.Accept(); err == nil; peer, err = listener.Accept() {
-				go relay(peer)
-			}
-		}()
+			return relayRoute{target: hidden}
+		})
 	}
 }
 

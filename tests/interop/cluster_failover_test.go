@@ -3,7 +3,6 @@ package interop
 // Clients leave a member that does not serve, although its port is open.
 
 import (
-	"io"
 	"net"
 	"net/http"
 	"path/filepath"
@@ -52,24 +51,8 @@ func TestClientsLeave(t *testing.T) {
 
 // fromAnotherMachine returns an endpoint whose connections reach a server from an address that is not the server's own.
 func fromAnotherMachine(t *testing.T, s *Server) string {
-	l := ok[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
-	t.Cleanup(func() { l.Close() })
-	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}}
-	forward := func(to, from net.Conn) {
-		io.Copy(to, from)
-		to.Close()
-	}
-	go func() {
-		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
-			if server, err := dialer.Dial("tcp", s.own()); err != nil {
-				client.Close()
-			} else {
-				go forward(server, client)
-				go forward(client, server)
-			}
-		}
-	}()
-	return l.Addr().String()
+	route := relayRoute{target: s.own(), dialer: net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}}}
+	return startRelay(t, anyPort, func(relayClient) relayRoute { return route }).addr
 }
 
 // attractsNoClient checks that a gRPC client's connection fails, so that the client sends no call to the endpoint.

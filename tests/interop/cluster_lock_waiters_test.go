@@ -19,7 +19,7 @@ func TestLockWaiterLeavesAfterItsWriteHasTimedOut(t *testing.T) {
 	client := c.clientExcept(t, 1)
 	lease := newLease(t, client, 600)
 	c.allCaughtUp(t)
-	links.deaf.Store(&deafMember{1, c.id(t, 1)})
+	links.deaf.Store(&linkedMember{1, c.id(t, 1)})
 	if _, err := v3lockpb.NewLockClient(dial(t, c.members[1])).Lock(timeout(), &v3lockpb.LockRequest{Name: []byte("job"), Lease: lease}); err == nil {
 		t.Fatal("a member that hears nothing has granted a lock")
 	}

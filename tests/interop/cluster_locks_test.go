@@ -4,8 +4,6 @@ package interop
 
 import (
 	"context"
-	"fmt"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -40,10 +38,9 @@ func TestLockWaiterLeavesDuringAFailover(t *testing.T) {
 func TestLeaderTransfersFailNoLock(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, []string{"etch", "etch", "etch"}, "--election-timeout=3000")
-	for i, s := range c.members {
-		target := fmt.Sprint("127.0.0.1:", freePort(t))
-		s.setFlag("listen-peer-urls", "http://"+target)
-		fleetLink{Listen: strings.TrimPrefix(c.peers[i], "http://"), Target: target, Delay: 5 * time.Millisecond}.start(t)
+	for i := range c.members {
+		advertised, hidden := c.hidePeerPort(t, i)
+		fleetLink{Listen: advertised, Target: hidden, Delay: 5 * time.Millisecond}.start(t)
 	}
 	c.start(t)
 	const workers = 6

@@ -4,7 +4,6 @@ package interop
 // addresses that are silent, proxies. The network and the files in /etc are the test's own.
 
 import (
-	"bufio"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -318,33 +317,17 @@ func TestNetworkProxy(t *testing.T) {
 
 // connectProxy leads each tunnel of the user ann to the target, whichever host is asked for, and counts them.
 func connectProxy(t *testing.T, target string) (address string, tunnels *atomic.Int32) {
-	l := ok[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
-	t.Cleanup(func() { l.Close() })
 	tunnels = new(atomic.Int32)
-	serve := func(client net.Conn) {
-		defer client.Close()
-		reader := bufio.NewReader(client)
-		request, err := http.ReadRequest(reader)
+	return startRelay(t, anyPort, func(client relayClient) relayRoute {
+		request, err := http.ReadRequest(client.input)
 		if err != nil || request.Method != http.MethodConnect || request.Header.Get("Proxy-Authorization") != "Basic YW5uOnBAc3M=" {
 			io.WriteString(client, "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
-			return
+			return relayRoute{}
 		}
-		server, err := net.Dial("tcp", target)
-		if err != nil {
-			return
-		}
-		defer server.Close()
 		tunnels.Add(1)
 		io.WriteString(client, "HTTP/1.1 200 OK\r\n\r\n")
-		go io.Copy(client, server)
-		io.Copy(server, reader)
-	}
-	go func() {
-		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
-			go serve(client)
-		}
-	}()
-	return l.Addr().String(), tunnels
+		return relayRoute{target: target}
+	}).addr, tunnels
 }
 
 // toolWith runs a tool with no other variables than these.

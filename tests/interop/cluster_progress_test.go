@@ -3,16 +3,11 @@ package interop
 // The same on etcd and on etch: a slow link, a cluster that grows from one voter or shrinks to one, and a burst of work.
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"regexp"
-	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -21,90 +16,6 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
-
-// peerLinks relays all connections between the members of a cluster.
-type peerLinks struct {
-	carried atomic.Int64 // bytes
-	rate    atomic.Int64 // bytes per second of each connection; 0 is no limit
-	// slowMember, if it is not 0, is the ID of the only member whose connections have the limit.
-	slowMember atomic.Uint64
-	deaf       atomic.Pointer[deafMember]
-	stall      atomic.Pointer[linkStall]
-}
-
-// deafMember is a member that receives nothing from the other members. Its own messages arrive.
-type deafMember struct {
-	place int
-	id    uint64
-}
-
-// linkStall stops the first connection that carries its text, just before that text.
-type linkStall struct {
-	text     []byte
-	hasBegun atomic.Bool
-	ended    context.Context
-	end      context.CancelFunc
-}
-
-func (l *peerLinks) stallAt(t testing.TB, text string) *linkStall {
-	stall := &linkStall{text: []byte(text)}
-	stall.ended, stall.end = context.WithCancel(t.Context())
-	l.stall.Store(stall)
-	return stall
-}
-
-// relayPeers puts a relay at the peer URL of each member. Call it before they start.
-func (c *cluster) relayPeers(t testing.TB) *peerLinks {
-	links := &peerLinks{}
-	for i, s := range c.members {
-		address := fmt.Sprint("127.0.0.1:", freePort(t))
-		s.setFlag("listen-peer-urls", "http://"+address)
-		l := ok[net.Listener](t)(net.Listen("tcp", strings.TrimPrefix(c.peers[i], "http://")))
-		t.Cleanup(func() { l.Close() })
-		go func() {
-			for client, err := l.Accept(); err == nil; client, err = l.Accept() {
-				if server, err := net.Dial("tcp", address); err != nil {
-					client.Close()
-				} else {
-					var dialer atomic.Uint64
-					go links.forward(server, client, &dialer, func(m *deafMember) bool { return m.place == i })
-					go links.forward(client, server, &dialer, func(m *deafMember) bool { return m.id == dialer.Load() })
-				}
-			}
-		}()
-	}
-	return links
-}
-
-var dialerHeader = regexp.MustCompile(`(?i)x-server-from: (\w+)`)
-
-func (l *peerLinks) forward(to, from net.Conn, dialer *atomic.Uint64, leadsTo func(*deafMember) bool) {
-	defer to.Close()
-	for piece := make([]byte, 256<<10); ; {
-		n, err := from.Read(piece)
-		if err != nil {
-			return
-		}
-		if found := dialerHeader.FindSubmatch(piece[:min(n, 1000)]); found != nil {
-			id, _ := strconv.ParseUint(string(found[1]), 16, 64)
-			dialer.CompareAndSwap(0, id)
-		}
-		if rate, slow := l.rate.Load(), l.slowMember.Load(); rate > 0 && (slow == 0 || slow == dialer.Load()) {
-			time.Sleep(time.Duration(n) * time.Second / time.Duration(rate))
-		}
-		if s := l.stall.Load(); s != nil && bytes.Contains(piece[:n], s.text) && !s.hasBegun.Swap(true) {
-			<-s.ended.Done()
-		}
-		holdsWithin(patience, func() bool {
-			deaf := l.deaf.Load()
-			return deaf == nil || !leadsTo(deaf)
-		})
-		l.carried.Add(int64(n))
-		if _, err := to.Write(piece[:n]); err != nil {
-			return
-		}
-	}
-}
 
 // TestCatchUpOverASlowLink: a follower that returns is not sent the same entries again and again, although each read
 // makes it answer a heartbeat.

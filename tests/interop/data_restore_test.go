@@ -6,7 +6,6 @@ import (
 	"bytes"
 	"fmt"
 	"io"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -241,27 +240,8 @@ func TestForcedNewClusterNamesTheRemoved(t *testing.T) {
 
 // damaging forwards connections to an address, and changes runs of z in the answers.
 func damaging(t testing.TB, address string) string {
-	l := ok[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
-	t.Cleanup(func() { l.Close() })
-	forward := func(client net.Conn) {
-		defer client.Close()
-		server, err := net.Dial("tcp", address)
-		if err != nil {
-			return
-		}
-		go func() { io.Copy(server, client); server.Close() }()
-		for piece := make([]byte, 1<<16); err == nil; {
-			var n int
-			n, err = server.Read(piece)
-			client.Write(bytes.ReplaceAll(piece[:n], []byte("zzzzzzzz"), []byte("zzzzzzzy")))
-		}
-	}
-	go func() {
-		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
-			go forward(client)
-		}
-	}()
-	return l.Addr().String()
+	damage := func(piece []byte) []byte { return bytes.ReplaceAll(piece, []byte("zzzzzzzz"), []byte("zzzzzzzy")) }
+	return startRelay(t, anyPort, func(relayClient) relayRoute { return relayRoute{target: address, answers: damage} }).addr
 }
 
 func TestDamagedBackupFailsItsChecks(t *testing.T) {

@@ -3,7 +3,6 @@ package interop
 // The gateway and the gRPC proxy with wrong endpoints, restarts, distant members and partitions.
 
 import (
-	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -13,7 +12,6 @@ import (
 	"net/http"
 	"os/exec"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -125,10 +123,9 @@ func TestGrpcProxyRenewsThroughADistantFollower(t *testing.T) {
 		t.Run(program, func(t *testing.T) {
 			t.Parallel()
 			c := newCluster(t, []string{program, program}, "--election-timeout=3000")
-			for i, s := range c.members {
-				target := fmt.Sprint("127.0.0.1:", freePort(t))
-				s.setFlag("listen-peer-urls", "http://"+target)
-				fleetLink{Listen: strings.TrimPrefix(c.peers[i], "http://"), Target: target, Delay: 40 * time.Millisecond}.start(t)
+			for i := range c.members {
+				advertised, hidden := c.hidePeerPort(t, i)
+				fleetLink{Listen: advertised, Target: hidden, Delay: 40 * time.Millisecond}.start(t)
 			}
 			c.start(t)
 			leader := c.leader(t)
@@ -158,71 +155,11 @@ func TestGrpcProxyRenewsThroughADistantFollower(t *testing.T) {
 	}
 }
 
-// peerRelays stands before the peer ports of a cluster, and can cut one member off from the others.
-type peerRelays struct {
-	mu     sync.Mutex
-	place  int
-	header []byte // the header of the member that is cut off, or nil
-	conns  []net.Conn
-}
-
-func startPeerRelays(t *testing.T, c *cluster) *peerRelays {
-	r := &peerRelays{}
-	for i, s := range c.members {
-		target := fmt.Sprint("127.0.0.1:", freePort(t))
-		s.setFlag("listen-peer-urls", "http://"+target)
-		listener := ok[net.Listener](t)(net.Listen("tcp", strings.TrimPrefix(c.peers[i], "http://")))
-		t.Cleanup(func() { listener.Close() })
-		go func() {
-			for {
-				conn, err := listener.Accept()
-				if err != nil {
-					return
-				}
-				go r.relay(conn, i, target)
-			}
-		}()
-	}
-	return r
-}
-
-func (r *peerRelays) relay(conn net.Conn, place int, target string) {
-	defer conn.Close()
-	head := make([]byte, 4096)
-	size, _ := conn.Read(head)
-	r.mu.Lock()
-	r.conns = append(r.conns, conn)
-	isCut := r.header != nil && (place == r.place || bytes.Contains(bytes.ToLower(head), r.header))
-	r.mu.Unlock()
-	if isCut {
-		return
-	}
-	member, err := net.Dial("tcp", target)
-	if err != nil {
-		return
-	}
-	go func() {
-		defer member.Close()
-		io.Copy(member, io.MultiReader(bytes.NewReader(head[:size]), conn))
-	}()
-	io.Copy(conn, member)
-}
-
-// cutOff closes all connections. The other members connect to each other again.
-func (r *peerRelays) cutOff(place int, id uint64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.place, r.header = place, fmt.Appendf(nil, "x-server-from: %x", id)
-	for _, conn := range r.conns {
-		conn.Close()
-	}
-}
-
 // Waiting locks on a follower that is cut off end, and their repetitions succeed. The experimental layers leave that follower too.
 func TestGrpcProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, []string{"etch", "etch", "etch"})
-	relays := startPeerRelays(t, c)
+	relays := c.relayPeers(t)
 	c.start(t)
 	follower := (c.leader(t) + 1) % 3
 	start := func(flags ...string) *frontend {

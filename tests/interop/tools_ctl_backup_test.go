@@ -5,8 +5,6 @@ package interop
 import (
 	"context"
 	"fmt"
-	"io"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -117,22 +115,18 @@ func TestBackupWithTLSAndAuthentication(t *testing.T) {
 }
 
 // stalling forwards connections to an address, but only the first bytes of the answers.
-func stalling(t testing.TB, address string, bytes int64) string {
-	l := ok[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
-	t.Cleanup(func() { l.Close() })
-	go func() {
-		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
-			go func() {
-				defer client.Close()
-				if server, err := net.Dial("tcp", address); err == nil {
-					defer server.Close()
-					go io.CopyN(client, server, bytes)
-					io.Copy(server, client)
-				}
-			}()
-		}
-	}()
-	return l.Addr().String()
+func stalling(t testing.TB, address string, bytes int) string {
+	return startRelay(t, anyPort, func(relayClient) relayRoute {
+		left := bytes
+		return relayRoute{target: address, answers: func(piece []byte) []byte {
+			if left == 0 {
+				<-t.Context().Done()
+			}
+			piece = piece[:min(len(piece), left)]
+			left -= len(piece)
+			return piece
+		}}
+	}).addr
 }
 
 func TestBackupGoesOnToAnotherMember(t *testing.T) {

@@ -7,8 +7,6 @@ package interop
 import (
 	"bytes"
 	"context"
-	"io"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -93,30 +91,13 @@ func newGates(t testing.TB, sides ...*Side) map[*Side]*gate {
 	})
 	gates := map[*Side]*gate{}
 	for _, s := range sides {
-		listener := ok[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
-		t.Cleanup(func() { listener.Close() })
-		g := &gate{addr: listener.Addr().String(), come: sync.OnceFunc(awaited.Done)}
+		g := &gate{come: sync.OnceFunc(awaited.Done)}
+		g.addr = startRelay(t, anyPort, func(relayClient) relayRoute {
+			g.come()
+			time.Sleep(time.Until(opens()))
+			return relayRoute{target: s.Endpoint()}
+		}).addr
 		gates[s] = g
-		go func() {
-			for {
-				client, err := listener.Accept()
-				if err != nil {
-					return
-				}
-				go func() {
-					defer client.Close()
-					g.come()
-					time.Sleep(time.Until(opens()))
-					server, err := net.Dial("tcp", s.Endpoint())
-					if err != nil {
-						return
-					}
-					defer server.Close()
-					go io.Copy(server, client)
-					io.Copy(client, server)
-				}()
-			}
-		}()
 	}
 	return gates
 }

@@ -5,7 +5,6 @@ package interop
 
 import (
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -151,7 +150,7 @@ type guideCluster struct {
 	*cluster
 	dir, port        string // dir contains the directory certs
 	openOtherMembers func()
-	relays           *peerRelays
+	relays           *peerLinks
 }
 
 func startGuideCluster(t *testing.T, hasRelays bool) guideCluster {
@@ -169,19 +168,15 @@ func startGuideCluster(t *testing.T, hasRelays bool) guideCluster {
 	for i, member := range c.members {
 		address := fmt.Sprintf("127.0.0.%d:%s", 11+i, c.port)
 		if i > 0 {
-			listener := ok[net.Listener](t)(net.Listen("tcp", address))
-			t.Cleanup(func() { listener.Close() })
-			address = fmt.Sprint("127.0.0.1:", freePort(t))
-			relay := newProxy(t, address)
-			go func() {
+			hidden := fmt.Sprint("127.0.0.1:", freePort(t))
+			startRelay(t, address, func(relayClient) relayRoute {
 				select {
 				case <-opened:
 				case <-t.Context().Done():
 				}
-				for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
-					go relay.serve(conn)
-				}
-			}()
+				return relayRoute{target: hidden}
+			})
+			address = hidden
 		}
 		for n, flag := range member.Own {
 			if strings.HasPrefix(flag, "--listen-client-urls=") {
@@ -193,7 +188,7 @@ func startGuideCluster(t *testing.T, hasRelays bool) guideCluster {
 			"--cert-file="+certs+"/member.crt", "--key-file="+certs+"/member.key", "--trusted-ca-file="+certs+"/ca.crt")
 	}
 	if hasRelays {
-		c.relays = startPeerRelays(t, c.cluster)
+		c.relays = c.relayPeers(t)
 	}
 	c.start(t)
 	return c
