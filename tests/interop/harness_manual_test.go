@@ -347,7 +347,7 @@ func (s *site) port(shown string) string {
 
 var (
 	pageAddress = regexp.MustCompile(`(127\.0\.0\.\d+|localhost|\$ip):(\d{4,5})\b`)
-	systemPath  = regexp.MustCompile(`(^|[^\w:])(/etc/|/var/)`)
+	systemPath  = regexp.MustCompile(`(^|[^\w:])(/etc/|/var/|/srv/)`)
 )
 
 // execute lets a shell run its command file, and returns the exit status. The status is empty if the shell has ended.

@@ -69,6 +69,7 @@ var manual = []walk{
 
 func TestManual(t *testing.T) {
 	t.Parallel()
+	t.Run("single server", checkSingleServers)
 	for _, w := range manual {
 		t.Run(w.name(), func(t *testing.T) {
 			t.Parallel()
@@ -96,7 +97,7 @@ func TestManualIsWhole(t *testing.T) {
 	if len(pages) < 20 {
 		t.Fatalf("only %d pages", len(pages))
 	}
-	parts := slices.Concat(clusterSetup, bootedManual, secureConnection.parts)
+	parts := slices.Concat(clusterSetup, bootedManual, secureConnection.parts, []string{restoreSingleServer})
 	for _, w := range manual {
 		parts = append(parts, w.parts...)
 	}

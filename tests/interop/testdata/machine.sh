@@ -81,7 +81,7 @@ service_environment() {
       -e 's/^(\w+)="(.*)"$/\1=\2/; /^\w+=/p' "$file"
   else
     # The default ports are not free here.
-    printf '%s\n' ETCD_{LISTEN,ADVERTISE}_CLIENT_URLS="$url:$CLIENT_PORT" "ETCD_LISTEN_PEER_URLS=$url:$PEER_PORT"
+    printf '%s\n' ETCD_{LISTEN,ADVERTISE}_CLIENT_URLS="http://127.0.0.1:$CLIENT_PORT" "ETCD_LISTEN_PEER_URLS=http://127.0.0.1:$PEER_PORT"
   fi
 }
 
@@ -94,6 +94,12 @@ hostname() { basename "$MACHINE"; }
 
 # Owners stay as they are, but the path must exist, and the package must have made the user.
 chown() { $is_installed && ls "${*: -1}" >/dev/null; }
+
+install() {
+  local words=" $*"
+  # shellcheck disable=SC2086  # The paths of the pages have no spaces.
+  $is_installed && command install ${words/ -o etcd -g etcd/}
+}
 
 scp() {
   local word words=()
