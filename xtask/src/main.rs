@@ -6,6 +6,7 @@ mod archive;
 mod bench;
 mod dist;
 mod layers;
+mod lookups;
 mod mutants;
 mod platforms;
 mod smoke;

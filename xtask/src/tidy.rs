@@ -192,6 +192,7 @@ pub fn run(root: &Path) -> anyhow::Result<()> {
         let name = file.strip_prefix(root).unwrap_or(file).display().to_string();
         check_file(&name, &text, &mut found);
         crate::layers::check(&name, &text, &mut found);
+        crate::lookups::check(&name, &text, &mut found);
     }
     for name in CORE {
         let read = |file| {

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use etch_disk::fs::{Disk, File, Open, RealDisk};
+use etch_disk::fs::{Disk, File, Open, RealDisk, absent_as_none};
 
 /// A directory that every archive has, and that only members create.
 const TIMELINES: &str = "timelines";
@@ -27,7 +27,9 @@ impl Directory {
     /// would be hidden by the next mount.
     pub fn check_mounted(&self) -> io::Result<()> {
         // A missing root directory is reported by the store operation itself.
-        let Ok(root) = self.root.metadata() else { return Ok(()) };
+        let root = absent_as_none(self.root.metadata())
+            .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", self.root.display())))?;
+        let Some(root) = root else { return Ok(()) };
         let timelines = self.root.join(TIMELINES).metadata();
         let mut device = self.device.lock().unwrap_or_else(PoisonError::into_inner);
         if let Ok(timelines) = timelines {
@@ -45,6 +47,7 @@ impl Directory {
     /// If the root user created `path`, changes its owner to the archive's owner, who could not
     /// read it otherwise.
     fn keep_owner(&self, path: &Path) {
+        // Lossy: the backup must go on even if the owner cannot be changed.
         if path.symlink_metadata().is_ok_and(|created| created.uid() == 0)
             && let Ok(owner) = self.root.join(TIMELINES).metadata()
             && owner.uid() != 0
@@ -65,7 +68,13 @@ impl Disk for Directory {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let missing: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+        let mut missing = Vec::new();
+        for above in dir.ancestors() {
+            if above.try_exists()? {
+                break;
+            }
+            missing.push(above);
+        }
         RealDisk::new().create_dir_all(dir)?;
         missing.into_iter().for_each(|dir| self.keep_owner(dir));
         Ok(())
@@ -75,7 +84,7 @@ impl Disk for Directory {
         RealDisk::new().list(dir)
     }
 
-    fn exists(&self, path: &Path) -> bool {
+    fn exists(&self, path: &Path) -> io::Result<bool> {
         RealDisk::new().exists(path)
     }
 

@@ -1,6 +1,7 @@
 //! `etch archive restore`: writes a snapshot file of a point in history.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::{self, Path};
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         Ok(_) => {
             Err(fail(format!("{} exists; remove it, or give another --output", given.display())))
         }
-        Err(_) => Ok(()),
+        Err(why) if why.kind() == ErrorKind::NotFound => Ok(()),
+        Err(why) => Err(failed(why)),
     };
     check_new()?;
     let tool = Tool::open(matches)?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etch_disk::fs::{Disk, File, Open, read_all, sync_dir_above};
+use etch_disk::fs::{Disk, File, Open, absent_as_none, read_all, sync_dir_above};
 
 use crate::Store;
 
@@ -37,7 +37,7 @@ impl FileStore {
     /// the root, so that it survives a crash.
     fn prepare(&self, path: &Path) -> io::Result<PathBuf> {
         let dir = path.parent().unwrap_or(&self.root);
-        if !self.disk.exists(dir) {
+        if !self.disk.exists(dir)? {
             // Fail if the root is missing. Creating it would send the backup to the wrong place if
             // the path is mistyped or the volume is not mounted.
             self.disk.list(&self.root)?;
@@ -157,13 +157,6 @@ impl Store for FileStore {
 
     fn download(&self, name: &str) -> io::Result<Option<Box<dyn Read + '_>>> {
         Ok(self.open(name)?.map(|file| Box::new(FileCursor::new(file)) as _))
-    }
-}
-
-fn absent_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
     }
 }
 

@@ -105,9 +105,11 @@ impl Config {
         let mut warn = |message| {
             notes.push(Note::new(Level::Warn, message, vec![(FLAG, json!(self.certs_dir))]));
         };
+        // Lossy: only a warning.
         if dir.join(CA_KEY).exists() {
             warn("a member does not need ca.key; keep it on another machine");
         }
+        // Lossy: only a warning.
         if fs::metadata(&paths.key).is_ok_and(|key| key.permissions().mode() & 0o004 != 0) {
             warn("the mode of member.key lets all users read it; run chmod 600");
         }

@@ -66,11 +66,13 @@ impl Config {
         // could then not write to the file.
         if self.check_config {
             let dir = Path::new(&self.access_log).parent().filter(|dir| *dir != Path::new(""));
+            // Lossy: an error fails the check too.
             return match dir.filter(|dir| !dir.is_dir()) {
                 Some(dir) => Err(anyhow!("--access-log: {} is not a directory", dir.display())),
                 None => Ok(()),
             };
         }
+        // Lossy: after an error the file is opened, which reports the error.
         let is_pipe = fs::metadata(&self.access_log).is_ok_and(|file| file.file_type().is_fifo());
         if is_pipe { Ok(()) } else { self.open_access_log().map(drop) }
     }

@@ -2,6 +2,7 @@
 //! and durable.
 
 use std::fs::{self, File, OpenOptions};
+use std::io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -105,10 +106,15 @@ impl PartialFile {
         })?;
         self.is_committed = true;
         let dir = target.parent().filter(|dir| !dir.as_os_str().is_empty());
-        // Sync the directory to make the rename durable. Ignore errors, because not every file
-        // system can sync a directory.
-        let _ = File::open(dir.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
-        Ok(())
+        let dir = dir.unwrap_or(Path::new("."));
+        // Sync the directory to make the rename durable. Not every file system can do that, and a
+        // user may be allowed to write to a directory but not to open it.
+        match File::open(dir).and_then(|dir| dir.sync_all()) {
+            Err(e) if !matches!(e.kind(), InvalidInput | PermissionDenied | Unsupported) => {
+                Err(anyhow!(go::io_error("sync", dir, &e)))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

@@ -83,6 +83,7 @@ fn find(name: &OsStr, path: &OsStr) -> anyhow::Result<PathBuf> {
 }
 
 fn is_executable(file: &Path) -> bool {
+    // Lossy: as in a shell, the search skips a file that cannot be used.
     !file.is_dir() && accessat(CWD, file, Access::EXEC_OK, AtFlags::EACCESS).is_ok()
 }
 

@@ -110,7 +110,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 /// unnamed temporary file.
 fn open(path: &str) -> io::Result<File> {
     let mut pipe: Box<dyn io::Read> = match (path != "-").then(|| File::open(path)).transpose()? {
-        Some(file) if file.metadata().is_ok_and(|kind| kind.is_file() || kind.is_dir()) => {
+        Some(file)
+            if file.metadata().map(|metadata| metadata.is_file() || metadata.is_dir())? =>
+        {
             return Ok(file);
         }
         Some(pipe) => Box::new(pipe),

@@ -2,6 +2,7 @@
 //! files.
 
 use std::fs;
+use std::io::ErrorKind::{NotADirectory, NotFound, PermissionDenied};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -93,10 +94,13 @@ fn save(matches: &Matches) -> Result<(), Failure> {
 /// passes this check, because the rename fails with its own error.
 fn check_target(path: &Path) -> anyhow::Result<()> {
     match fs::metadata(path) {
-        Ok(there) if !there.is_file() && !there.is_dir() => {
+        Ok(metadata) if !metadata.is_file() && !metadata.is_dir() => {
             Err(anyhow!("could not save to {}: it is not a regular file", path.display()))
         }
-        _ => Ok(()),
+        Ok(_) => Ok(()),
+        // If the directory cannot be entered, creating the temporary file fails with etcd's message.
+        Err(e) if matches!(e.kind(), NotFound | NotADirectory | PermissionDenied) => Ok(()),
+        Err(e) => Err(anyhow!(go::io_error("stat", path, &e))),
     }
 }
 

@@ -40,8 +40,8 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>>;
     /// Names of the entries of a directory, sorted.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// True if the path names a file or a directory.
-    fn exists(&self, path: &Path) -> bool;
+    /// Whether the path names a file or a directory. Only `NotFound` gives false.
+    fn exists(&self, path: &Path) -> io::Result<bool>;
     /// Makes a directory and its parents, mode 0700.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
     /// Renames, replacing what was there. Durable after [`Disk::sync_dir`] of the directory.
@@ -49,7 +49,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Renames a file, or fails with `AlreadyExists` if `to` exists. The default implementation is
     /// not atomic, so it is only for disks that one thread uses at a time.
     fn rename_new(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if self.exists(to) {
+        if self.exists(to)? {
             Err(io::ErrorKind::AlreadyExists.into())
         } else {
             self.rename(from, to)
@@ -138,6 +138,14 @@ pub trait Mapping: Send + Sync {
     fn fetch(&self, bytes: Range<usize>);
     /// Sets the current time, which expires the results that [`Mapping::is_cached`] has cached.
     fn set_time(&self, _now_s: u64) {}
+}
+
+/// Turns `NotFound` into `None`. No other error means that a file is absent.
+pub fn absent_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Like [`Disk::sync_dir`], but ignores `PermissionDenied`. The parent of the data directory often

@@ -29,10 +29,14 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    pub(crate) fn new(digests: &Arc<Digests>, origin: Arc<Origin>, started_damaged: bool) -> Self {
-        Self {
+    pub(crate) fn new(
+        digests: &Arc<Digests>,
+        origin: Arc<Origin>,
+        started_damaged: bool,
+    ) -> std::io::Result<Self> {
+        Ok(Self {
             digests: Arc::clone(digests),
-            judge: Mutex::new(Judge::new(origin.was_outvoted())),
+            judge: Mutex::new(Judge::new(origin.was_outvoted()?)),
             origin,
             started_damaged,
             copies: Mutex::default(),
@@ -40,7 +44,7 @@ impl Comparison {
             caught_up: Notify::new(),
             may_open: Notify::new(),
             search: tokio::sync::Mutex::default(),
-        }
+        })
     }
 
     pub(crate) fn judge(&self) -> MutexGuard<'_, Judge> {

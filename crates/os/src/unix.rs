@@ -17,7 +17,7 @@ impl UnixSocket {
     /// # Errors
     /// Fails if a stale file cannot be removed, or if the socket cannot be bound.
     pub fn bind(path: &Path) -> io::Result<Self> {
-        if UnixStream::connect(path).is_err() && path.exists() {
+        if UnixStream::connect(path).is_err() && path.try_exists()? {
             fs::remove_file(path)?;
         }
         let listener = UnixListener::bind(path)?;

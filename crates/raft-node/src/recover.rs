@@ -11,6 +11,7 @@ mod force;
 mod inspect;
 mod nearby;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use etch_api::pb::etcdserverpb::Metadata;
 use etch_api::pb::raftpb::{self, ConfChange, EntryType};
 use etch_api::pb::walpb;
 use etch_disk::backend::{self, Bolt};
-use etch_disk::fs::{Disk, File, Open, sync_dir_above};
+use etch_disk::fs::{Disk, File, Open, absent_as_none, sync_dir_above};
 use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal::{self, Torn, Wal, WalError};
 use etch_mutant::mutant;
@@ -30,6 +31,7 @@ use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
 pub use self::create::SnapshotFile;
+use self::directory::exists;
 pub use self::directory::{DIVERGED, REPLACE};
 pub use self::error::RecoverError;
 pub use self::force::Forced;
@@ -193,16 +195,17 @@ impl Recovery {
         without_log: impl FnOnce(Arc<Bolt>, State) -> Result<Recovered, RecoverError>,
     ) -> Result<Recovered, RecoverError> {
         self.remove_half_created(disk.as_ref())?;
-        let exists = self.has_wal(disk.as_ref())?;
-        if exists {
+        let has_wal = self.has_wal(disk.as_ref())?;
+        if has_wal {
             self.finish_alone(disk)?;
         }
+        let has_database = exists(disk.as_ref(), &self.db())?;
         // A restore with `--wal-dir` puts the WAL in place before the database.
-        if !exists || !disk.exists(&self.db()) {
+        if !has_wal || !has_database {
             self.check_no_restore(disk.as_ref())?;
         }
-        let empty = self.empty_database(disk.as_ref());
-        if exists && (empty.is_some() || !disk.exists(&self.db())) {
+        let empty = self.empty_database(disk.as_ref()).map_err(error::at(&self.db()))?;
+        if has_wal && (empty.is_some() || !has_database) {
             self.check_database_may_be_gone(disk.as_ref())?;
         }
         self.prepare_snap_dir(disk.as_ref())?;
@@ -211,7 +214,7 @@ impl Recovery {
         }
         let (backend, state) = self.open_state(disk)?;
         mutant!(ReceivedDatabaseRemoved, self.remove_received(disk)?);
-        let recovered = if exists && !(state.index() == 0 && self.has_no_cluster(disk.as_ref())?) {
+        let recovered = if has_wal && !(state.index() == 0 && self.has_no_cluster(disk.as_ref())?) {
             self.reopen(disk, backend, state, may_force)
         } else {
             without_log(backend, state)
@@ -255,7 +258,7 @@ impl Recovery {
     /// attempt.
     fn check_no_restore(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let half = self.member_dir().with_file_name(snap::RESTORING);
-        if !disk.exists(&half) {
+        if !exists(disk, &half)? {
             return Ok(());
         }
         Err(RecoverError::Refused(format!(
@@ -267,21 +270,16 @@ impl Recovery {
     /// The database file, locked, if it is empty. etcd leaves an empty file if it is stopped or
     /// finds no space between creating and writing it. None if another process has the lock, since
     /// that process is about to write.
-    fn empty_database(&self, disk: &dyn Disk) -> Option<Arc<dyn File>> {
-        let file = disk.open(&self.db(), Open::Write).ok()?;
-        let is_left = file.is_empty().ok()? && file.try_lock().ok()?;
-        is_left.then_some(file)
+    fn empty_database(&self, disk: &dyn Disk) -> io::Result<Option<Arc<dyn File>>> {
+        match absent_as_none(disk.open(&self.db(), Open::Write))? {
+            Some(file) if file.is_empty()? && file.try_lock()? => Ok(Some(file)),
+            _ => Ok(None),
+        }
     }
 
     /// Fails unless the missing database file can be rebuilt from the WAL. That is possible only if
     /// the WAL has no raft snapshot, and so begins at the first entry.
     fn check_database_may_be_gone(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
-        // A database in a directory that cannot be read is not gone.
-        if let Err(error) = disk.open(&self.db(), Open::Read)
-            && !directory::is_absent(&error)
-        {
-            return Err(RecoverError::Io(self.db(), error));
-        }
         let newest = wal::valid_snapshots(disk, &self.wal_dir)?.pop();
         match newest.map_or(0, |s| s.index()) {
             0 => Ok(()),
@@ -428,9 +426,13 @@ impl Recovery {
     /// snapshot may never have been committed.
     fn log_start(&self, disk: &Arc<dyn Disk>, reached: u64) -> Result<walpb::Snapshot, WalError> {
         let snapshots = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
+        let was_sent = |index| {
+            snap::was_sent(disk.as_ref(), &self.snap_dir, index)
+                .map_err(|error| WalError::Io { path: snapshots.db_path(index), error })
+        };
         let newest = snapshots.newest_record(&self.wal_dir, |snapshot| {
             Ok(snapshot.index() <= reached
-                || snap::was_sent(disk.as_ref(), &self.snap_dir, snapshot.index())
+                || was_sent(snapshot.index())?
                 || !wal::is_abandoned(disk.as_ref(), &self.wal_dir, snapshot)?)
         })?;
         Ok(newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None)))
@@ -467,7 +469,7 @@ impl Recovery {
             RecoverError::Mismatch(format!("the WAL's metadata cannot be read: {e}"))
         })?;
         let identity = Identity { member: metadata.node_id(), cluster: metadata.cluster_id() };
-        let configuration = self.configuration(disk, &at, &found, &state);
+        let configuration = self.configuration(disk, &at, &found, &state)?;
         // Up to 3.6 etcd took the membership from the log, and some releases left a different table in the B+tree. From
         // 3.7 on the table is authoritative, in etcd and here.
         let is_old = state.members().version() < Some(MEMBERS_FROM_TABLE);
@@ -496,7 +498,7 @@ impl Recovery {
         let mut commit = durable_commit.max(state.index()).max(snapshot_index);
         let mut forced = None;
         if self.force_new_cluster {
-            if disk.exists(&self.member_dir().join(OUTVOTED)) {
+            if exists(disk.as_ref(), &self.member_dir().join(OUTVOTED))? {
                 return Err(RecoverError::Refused(OUTVOTED_TEXT.into()));
             }
             let uncommitted = last.saturating_sub(commit);
@@ -576,20 +578,25 @@ impl Recovery {
         at: &walpb::Snapshot,
         found: &wal::Recovered,
         state: &State,
-    ) -> Option<Configuration> {
-        // etcd 3.4 stores raft's configuration only in the `.snap` file, and not in the WAL.
-        let in_file = || {
-            let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
-            files.find(std::slice::from_ref(at)).ok()?.snapshot?.metadata?.conf_state
+    ) -> Result<Option<Configuration>, RecoverError> {
+        let noted = match (at.index(), &found.conf_state) {
+            (0, _) => Some(raftpb::ConfState::default()),
+            (_, Some(noted)) => Some(noted.clone()),
+            // etcd 3.4 stores raft's configuration only in the `.snap` file, and not in the WAL.
+            (_, None) => {
+                let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
+                let file = files.find(std::slice::from_ref(at));
+                let file = file.map_err(|e| RecoverError::Refused(e.to_string()))?;
+                file.snapshot.and_then(|snapshot| snapshot.metadata?.conf_state)
+            }
         };
-        let noted = match at.index() {
-            0 => raftpb::ConfState::default(),
-            _ => found.conf_state.clone().or_else(in_file).filter(|c| !c.voters.is_empty())?,
+        let Some(noted) = noted.filter(|noted| at.index() == 0 || !noted.voters.is_empty()) else {
+            return Ok(None);
         };
         let mut configuration = Configuration::new(&noted);
         let applied = found.entries.iter().filter(|e| e.index() <= state.index());
         applied.filter_map(conf_change).for_each(|change| configuration.change(&change));
-        Some(configuration)
+        Ok(Some(configuration))
     }
 
     /// Checks that this member is in the table of members, unless that is empty or has removed it. A member that joins

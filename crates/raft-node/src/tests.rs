@@ -28,6 +28,7 @@ mod commits;
 mod damage;
 mod directories;
 mod elections;
+mod failed_lookups;
 mod leases;
 mod majority;
 mod memory;

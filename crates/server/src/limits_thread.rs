@@ -55,6 +55,7 @@ fn run(shared: &Shared, limits_file: &str) {
 /// Whether the file may be in the middle of a save: some editors truncate it first, and an empty file would lift all
 /// limits until the next poll.
 fn is_just_emptied(path: &str, now: SystemTime) -> bool {
+    // Lossy: the reload reports a file that cannot be read.
     fs::metadata(path).is_ok_and(|file| {
         let age = file.modified().ok().and_then(|changed| now.duration_since(changed).ok());
         file.len() == 0 && age.is_some_and(|age| age < FILE_POLL_INTERVAL)

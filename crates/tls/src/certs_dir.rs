@@ -1,7 +1,7 @@
 //! Locates and validates the files in a `--certs-dir`, which `etch certs` creates.
 
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use anyhow::anyhow;
 use rustls::pki_types::CertificateDer;
@@ -49,6 +49,18 @@ pub struct Paths {
     pub key: String,
 }
 
+/// Whether there is a file, a directory or a link at `path`. A link to nothing counts too.
+///
+/// # Errors
+/// The lookup has failed with another error than `NotFound`.
+pub fn has_entry(path: &Path) -> anyhow::Result<bool> {
+    match fs::symlink_metadata(path) {
+        Ok(_) => Ok(true),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(e) => Err(anyhow!(etch_gotext::io_error("stat", path, &e))),
+    }
+}
+
 impl Paths {
     /// The paths in `dir`, whether or not the files exist.
     pub fn new(dir: &Path, kind: Kind) -> Self {
@@ -61,17 +73,19 @@ impl Paths {
     /// files. Fails if there is none.
     pub fn find(dir: &Path, kinds: &[Kind]) -> anyhow::Result<(Kind, Self)> {
         fs::metadata(dir.join(".")).map_err(|e| anyhow!(etch_gotext::io_error("open", dir, &e)))?;
-        let exists = |path: &str| fs::symlink_metadata(path).is_ok();
-        let mut all = kinds.iter().map(|kind| (*kind, Self::new(dir, *kind)));
-        all.find(|(_, paths)| exists(&paths.cert) || exists(&paths.key)).ok_or_else(|| {
-            let names: Vec<_> = kinds.iter().map(|kind| kind.name()).collect();
-            anyhow!(
-                "{} has no {}.crt: give the directory that `etch certs` has made for one {}",
-                dir.display(),
-                names.join(".crt or "),
-                names.join(" or ")
-            )
-        })
+        for kind in kinds {
+            let paths = Self::new(dir, *kind);
+            if has_entry(paths.cert.as_ref())? || has_entry(paths.key.as_ref())? {
+                return Ok((*kind, paths));
+            }
+        }
+        let names: Vec<_> = kinds.iter().map(|kind| kind.name()).collect();
+        Err(anyhow!(
+            "{} has no {}.crt: give the directory that `etch certs` has made for one {}",
+            dir.display(),
+            names.join(".crt or "),
+            names.join(" or ")
+        ))
     }
 
     /// Checks that the files can be loaded, and that the certificate is a member certificate, is

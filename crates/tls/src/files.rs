@@ -58,6 +58,7 @@ impl From<&fs::Metadata> for Stamp {
 impl Stamp {
     /// Reads the file's metadata. Returns `None` if the file is missing or inaccessible.
     pub(crate) fn of(path: &str) -> Option<Stamp> {
+        // Lossy: a changed stamp makes the caller read the file, which reports the error.
         fs::metadata(path).ok().as_ref().map(Stamp::from)
     }
 
@@ -76,12 +77,12 @@ impl Stamp {
 pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     /// The contents of pipes, by device and inode.
     static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
-    let meta = fs::metadata(path)?;
-    if meta.is_file() {
+    let metadata = fs::metadata(path)?;
+    if metadata.is_file() {
         return fs::read(path);
     }
     let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
-    match pipes.entry(Stamp::from(&meta).inode) {
+    match pipes.entry(Stamp::from(&metadata).inode) {
         Entry::Occupied(known) => Ok(known.get().clone()),
         Entry::Vacant(unknown) => Ok(unknown.insert(fs::read(path)?).clone()),
     }

@@ -55,7 +55,9 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> anyhow::Result<S
     let dir = fs::canonicalize(dir).map_err(|e| failed(&dir.display().to_string(), &e))?;
     let cert_file = dir.join("cert.pem");
     let key_file = dir.join("key.pem");
-    if cert_file.exists() && key_file.exists() {
+    let exists =
+        |path: &Path| path.try_exists().map_err(|e| failed(&path.display().to_string(), &e));
+    if exists(&cert_file)? && exists(&key_file)? {
         return Ok(SelfSigned { cert_file, key_file, made_until: None });
     }
     let now = ASN1Time::now().timestamp();

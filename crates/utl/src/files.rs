@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use etch_cli::{Failure, Matches, Value};
 use etch_disk::backend::{self, Bolt, Damage, Snapshot};
-use etch_disk::fs::{Disk, File, Open, RealDisk};
+use etch_disk::fs::{Disk, File, Open, RealDisk, absent_as_none};
 use etch_disk::snap::Snapshotter;
 use etch_gotext as go;
 use etch_raft_node::restore::digest;
@@ -49,10 +49,23 @@ pub fn must_exist(path: &Path) -> Result<(), Failure> {
         .map_err(|e| Failure::new(exit::ERROR, go::io_error("stat", path, &e)))
 }
 
+/// Whether `path` is a directory. False if it does not exist.
+pub fn is_dir(path: &Path) -> Result<bool, Failure> {
+    let metadata = absent_as_none(std::fs::metadata(path))
+        .map_err(|e| Failure::new(exit::ERROR, go::io_error("stat", path, &e)))?;
+    Ok(metadata.is_some_and(|metadata| metadata.is_dir()))
+}
+
+/// Whether `path` exists.
+pub fn exists(path: &Path) -> Result<bool, Failure> {
+    path.try_exists().map_err(|e| Failure::new(exit::ERROR, go::io_error("stat", path, &e)))
+}
+
 /// Opens a database read-only. If a server has locked the file, waits for at most `--timeout`. The
 /// lock is held until the returned file is dropped.
 pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn File>), Failure> {
-    if path.parent().is_some_and(is_outvoted) {
+    // An error is ignored, because a snapshot file may lie below directories of other users.
+    if path.parent().is_some_and(|dir| is_outvoted(dir).unwrap_or(false)) {
         eprintln!("Warning: a majority of the voters had other data than this member");
     }
     let file = hold(path, matches, Open::Read)?;
@@ -69,8 +82,8 @@ pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn
 
 /// Returns whether the member that owns `snap_dir` was found to have different data from a majority
 /// of the voters.
-pub fn is_outvoted(snap_dir: &Path) -> bool {
-    snap_dir.with_file_name(etch_raft_node::comparison::OUTVOTED).exists()
+pub fn is_outvoted(snap_dir: &Path) -> io::Result<bool> {
+    snap_dir.with_file_name(etch_raft_node::comparison::OUTVOTED).try_exists()
 }
 
 /// Locks a database against servers until the returned file is dropped. With `Open::Write`, the

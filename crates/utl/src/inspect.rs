@@ -41,7 +41,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let dir = Path::new(&matches.args[0]);
     files::must_exist(dir)?;
     // Ignore a permission error here, because opening the database reports it more clearly.
-    if !dir.is_dir() || matches!(dir.join("member").try_exists(), Ok(false)) {
+    if !files::is_dir(dir)? || matches!(dir.join("member").try_exists(), Ok(false)) {
         return Err(Failure::new(exit::ERROR, doctor::no_member(dir)));
     }
     let wal_dir = match matches.text("wal-dir") {

@@ -11,7 +11,7 @@ use etch_disk::wal;
 use etch_gotext as go;
 use etch_raft_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
 
-use crate::{doctor, exit, files};
+use crate::{doctor, exit, failed, files};
 
 const LONG: &str = "\
 Removes all other members from the cluster of a stopped member, which keeps its keys and all writes in its log. It then
@@ -35,7 +35,7 @@ pub fn command() -> Command {
 fn run(matches: &Matches) -> Result<(), Failure> {
     let dir = Path::new(&matches.args[0]);
     files::must_exist(dir)?;
-    if !dir.join("member").is_dir() {
+    if !files::is_dir(dir)? || !files::is_dir(&dir.join("member"))? {
         return Err(Failure::new(exit::ERROR, doctor::no_member(dir)));
     }
     let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
@@ -43,7 +43,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     // Waits for a server that is still stopping. Recovery takes the lock again.
     drop(files::hold(&files::db_path(dir), matches, Open::Write)?);
     // Fail if the WAL is missing, because recovery would create an empty WAL.
-    if !wal::exists(files::disk().as_ref(), &wal_dir) {
+    if !wal::exists(files::disk().as_ref(), &wal_dir).map_err(failed)? {
         let why = format!("there is no WAL in {}; see --wal-dir", wal_dir.display());
         return Err(Failure::new(exit::ERROR, why));
     }
@@ -70,8 +70,8 @@ fn keep_owner(wal_dir: &Path) -> io::Result<()> {
     let owner = fs::metadata(wal_dir)?;
     for entry in fs::read_dir(wal_dir)? {
         let entry = entry?;
-        let file = entry.metadata()?;
-        if file.is_file() && file.uid() == 0 && owner.uid() != 0 {
+        let metadata = entry.metadata()?;
+        if metadata.is_file() && metadata.uid() == 0 && owner.uid() != 0 {
             chown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
         }
     }

@@ -5,6 +5,7 @@
 //! restore leaves nothing behind, and a non-empty directory is never modified.
 
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -137,14 +138,21 @@ impl Restore {
             "" => PathBuf::from(format!("{name}.etcd")),
             dir => PathBuf::from(dir),
         };
-        if data_dir.exists() && !is_empty_dir(&data_dir) {
+        let has_dir = data_dir.try_exists().map_err(|e| match e.kind() {
+            // etcd reports these errors when it creates the directory.
+            ErrorKind::NotADirectory | ErrorKind::PermissionDenied => cannot_create(&data_dir, &e),
+            _ => anyhow!(go::io_error("stat", &data_dir, &e)),
+        })?;
+        if has_dir && !is_empty_dir(&data_dir) {
             return Err(not_empty(&data_dir));
         }
         let wal_dir = match matches.text("wal-dir") {
             "" => None,
             dir => Some(PathBuf::from(dir)),
         };
-        if let Some(dir) = wal_dir.as_deref().filter(|dir| dir.exists()) {
+        if let Some(dir) = &wal_dir
+            && dir.try_exists().map_err(|e| anyhow!(go::io_error("stat", dir, &e)))?
+        {
             let dir = go::quote(dir.to_string_lossy().as_ref());
             bail!("wal-dir {dir} exists");
         }
@@ -166,7 +174,8 @@ impl Restore {
 
     /// Runs the restore, and removes the partial result on failure.
     fn run(&self) -> anyhow::Result<()> {
-        let had_dir = self.data_dir.exists();
+        let had_dir = self.data_dir.try_exists();
+        let had_dir = had_dir.map_err(|e| anyhow!(go::io_error("stat", &self.data_dir, &e)))?;
         let disk = files::disk();
         let source = disk.open(&self.source, Open::Read);
         let source = source.map_err(|e| anyhow!(go::io_error("open", &self.source, &e)))?;
@@ -184,9 +193,7 @@ impl Restore {
     /// Creates and locks the temporary directory, and removes anything that an interrupted restore
     /// left in it.
     fn take_work(&self, disk: &dyn Disk) -> anyhow::Result<Arc<dyn File>> {
-        let member = self.data_dir.join("member");
-        disk.create_dir_all(&self.work)
-            .map_err(|e| anyhow!(go::io_error("mkdir", first_new(&member), &e)))?;
+        disk.create_dir_all(&self.work).map_err(|e| cannot_create(&self.data_dir, &e))?;
         let held = disk.open(&self.work, Open::Read)?;
         let left = disk.list(&self.work)?;
         // Network file systems cannot lock a directory. There, proceed only if it is empty.
@@ -236,7 +243,7 @@ impl Restore {
     }
 
     /// Refuses a database that would be restored without some of its data.
-    fn check(&self, disk: &dyn Disk, db: &Path) -> std::io::Result<()> {
+    fn check(&self, disk: &dyn Disk, db: &Path) -> io::Result<()> {
         let opened = backend::open_read_only(disk, db);
         if !self.skip_hash_check {
             return torn::check_buckets(&opened?);
@@ -287,7 +294,7 @@ impl Restore {
     fn new_log(&self, disk: &dyn Disk) -> anyhow::Result<PathBuf> {
         let Some(named) = &self.wal_dir else { return Ok(self.work.join("wal")) };
         let log = self.new_directory().log_dir(named)?;
-        if !disk.exists(&log) {
+        if !disk.exists(&log).map_err(|e| anyhow!(go::io_error("stat", &log, &e)))? {
             return Ok(log);
         }
         // The WAL directory did not exist earlier, so it overlaps the files being restored. Use the
@@ -300,11 +307,14 @@ impl Restore {
     }
 }
 
-/// Returns the topmost missing directory in the path `dir`, which is the one that `mkdir` failed to
-/// create.
-fn first_new(dir: &Path) -> &Path {
-    let way = dir.ancestors().filter(|above| !above.as_os_str().is_empty());
-    way.take_while(|above| !above.is_dir()).last().unwrap_or(dir)
+/// Returns the error for a `member` directory that cannot be created. It names the topmost missing
+/// directory, which is the one that `mkdir` fails to create.
+fn cannot_create(data_dir: &Path, error: &io::Error) -> anyhow::Error {
+    let member = data_dir.join("member");
+    let way = member.ancestors().filter(|above| !above.as_os_str().is_empty());
+    // Lossy: only chooses the path for the message.
+    let first_new = way.take_while(|above| !above.is_dir()).last().unwrap_or(&member);
+    anyhow!(go::io_error("mkdir", first_new, error))
 }
 
 fn not_empty(dir: &Path) -> anyhow::Error {
@@ -315,12 +325,14 @@ fn not_empty(dir: &Path) -> anyhow::Error {
 /// Returns whether `dir` is empty, apart from `lost+found` and the remains of an interrupted
 /// restore.
 fn is_empty_dir(dir: &Path) -> bool {
-    let is_nothing = |entry: std::io::Result<fs::DirEntry>| {
+    let is_nothing = |entry: io::Result<fs::DirEntry>| {
         entry.is_ok_and(|entry| {
             let name = entry.file_name();
+            // Lossy: after an error the directory does not count as empty.
             (name == "lost+found" || name == RESTORING) && entry.path().is_dir()
         })
     };
+    // Lossy: after an error the directory does not count as empty.
     fs::read_dir(dir).is_ok_and(|mut entries| entries.all(is_nothing))
 }
 

@@ -10,7 +10,7 @@ use anyhow::anyhow;
 use etch_api::pb::raftpb::{Entry, HardState};
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend, Bolt, Snapshot};
-use etch_disk::fs::Open;
+use etch_disk::fs::{Open, absent_as_none};
 use etch_disk::wal::{self, RecordKind};
 use etch_gotext as go;
 use etch_raft_node::restore::digest;
@@ -42,7 +42,8 @@ pub fn command() -> Command {
 fn run(matches: &Matches) -> Result<(), Failure> {
     let dir = Path::new(&matches.args[0]);
     let target = &matches.args[1];
-    if fs::symlink_metadata(target).is_ok() {
+    let found = absent_as_none(fs::symlink_metadata(target));
+    if found.map_err(|why| failed(go::io_error("stat", Path::new(target), &why)))?.is_some() {
         return Err(failed(format!("{target} exists already")));
     }
     let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
@@ -58,7 +59,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let (entries, lost_entries) = match log_after(dir, &wal_dir, applied) {
         Ok(log) => (log.entries, String::new()),
         // A directory without a log is more likely a wrong --wal-dir than damage.
-        Err(why) if !wal::exists(files::disk().as_ref(), &wal_dir) => {
+        Err(why) if !wal::exists(files::disk().as_ref(), &wal_dir).map_err(failed)? => {
             return Err(failed(unreadable(why)));
         }
         Err(why) => {

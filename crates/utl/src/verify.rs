@@ -101,7 +101,7 @@ pub struct Log {
 
 fn run(matches: &Matches) -> Result<(), Failure> {
     let path = Path::new(&matches.args[0]);
-    let is_snapshot = path.is_file();
+    let is_snapshot = files::exists(path)? && !files::is_dir(path)?;
     let db = if is_snapshot { path.to_owned() } else { files::db_path(path) };
     let (snapshot, file) = files::open_to_read(&db, matches)?;
     let mut printed = Ok(());
@@ -260,7 +260,7 @@ pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Op
     let metadata = findings.take("log: metadata", Metadata::decode(found.metadata))?;
     Some(Log {
         snapshot: (at.index(), at.term()),
-        has_newer: snap::was_sent(disk.as_ref(), snap_dir, at.index()),
+        has_newer: findings.take("db", snap::was_sent(disk.as_ref(), snap_dir, at.index()))?,
         torn: found.torn,
         commit,
         last,
@@ -309,7 +309,7 @@ fn joined(at: &walpb::Snapshot, added: &[(u64, u64)], member: u64) -> Option<u64
 /// the voters had other data than this member.
 pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_>) {
     let disk = files::disk();
-    if files::is_outvoted(dir) {
+    if findings.take("db", files::is_outvoted(dir)) == Some(true) {
         findings.add(format!("db: {}", etch_raft_node::comparison::OUTVOTED_TEXT));
     }
     let Some(names) = findings.take("snapshots", disk.list(dir)) else { return };

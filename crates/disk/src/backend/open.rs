@@ -16,7 +16,7 @@ use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, OnCacheMiss, View,
 use super::snapshot::{Root, SharedFile, Snapshot};
 use super::space::{PageUsage, Space};
 use super::walk::{KeyRows, walk};
-use crate::fs::{Disk, File, Open, rewrite};
+use crate::fs::{Disk, File, Open, absent_as_none, rewrite};
 
 /// Options for creating, growing and verifying the database file.
 #[derive(Clone, Debug)]
@@ -65,12 +65,9 @@ impl Bolt {
         options: Options,
         rows: KeyRows<'_>,
     ) -> io::Result<Arc<Self>> {
-        let file = if disk.exists(path) {
-            let file = disk.open(path, Open::Write)?;
-            lock(&*file, path)?;
-            file
-        } else {
-            create(&*disk, path, &options)?
+        let file = match absent_as_none(disk.open(path, Open::Write))? {
+            Some(file) => lock(&*file, path).map(|()| file)?,
+            None => create(&*disk, path, &options)?,
         };
         let meta = Meta::read(&*file).map_err(|e| in_file(e, path))?;
         let mut file_len = file.len()?;
@@ -133,9 +130,9 @@ fn sync_root(file: &dyn File, meta: &Meta) -> io::Result<()> {
 }
 
 /// Locks the file. Also fails with `ResourceBusy` if `path` now refers to another file, because
-/// writes to the old file would be lost. An I/O error in that check is ignored.
+/// writes to the old file would be lost.
 fn lock(file: &dyn File, path: &Path) -> io::Result<()> {
-    if file.try_lock()? && !matches!(file.is_at(path), Ok(false)) {
+    if file.try_lock()? && file.is_at(path)? {
         return Ok(());
     }
     let why = format!("{}: the database is in use by another process", path.display());
@@ -147,7 +144,7 @@ fn create(disk: &dyn Disk, path: &Path, options: &Options) -> io::Result<Arc<dyn
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let fresh = path.with_file_name(name);
-    let mut is_left_over = disk.exists(&fresh);
+    let mut is_left_over = disk.exists(&fresh)?;
     mutant!(LeftoverFileKept, is_left_over = false);
     if is_left_over {
         disk.remove(&fresh)?;

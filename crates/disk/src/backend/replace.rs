@@ -29,7 +29,7 @@ impl Received {
         mut options: Options,
         rows: KeyRows<'_>,
     ) -> io::Result<Self> {
-        if !disk.exists(path) {
+        if !disk.exists(path)? {
             let why = format!("{}: there is no such file", path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, why));
         }

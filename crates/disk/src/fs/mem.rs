@@ -17,7 +17,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{Disk, File, Mapping, Open};
+use super::{Disk, File, Mapping, Open, absent_as_none};
 
 mod cache;
 mod image;
@@ -340,8 +340,8 @@ impl Disk for MemDisk {
         Ok(inner.names(inner.find(dir)?)?.keys().cloned().collect())
     }
 
-    fn exists(&self, path: &Path) -> bool {
-        self.lock().find(path).is_ok()
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        Ok(absent_as_none(self.lock().find(path))?.is_some())
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

@@ -64,8 +64,8 @@ impl Disk for RealDisk {
         Ok(names)
     }
 
-    fn exists(&self, path: &Path) -> bool {
-        path.exists()
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        path.try_exists()
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

@@ -32,7 +32,7 @@ pub const DATABASE: &str = "db";
 pub const RESTORING: &str = "member.restoring";
 
 /// Whether there is a database that the leader sent for this index.
-pub fn was_sent(disk: &dyn Disk, snap_dir: &Path, index: u64) -> bool {
+pub fn was_sent(disk: &dyn Disk, snap_dir: &Path, index: u64) -> io::Result<bool> {
     disk.exists(&snap_dir.join(database_name(index)))
 }
 
@@ -43,7 +43,7 @@ pub fn was_sent(disk: &dyn Disk, snap_dir: &Path, index: u64) -> bool {
 /// replacing `db`.
 pub fn adopt_database(disk: &dyn Disk, snap_dir: &Path, index: u64) -> io::Result<bool> {
     let sent = snap_dir.join(database_name(index));
-    if !disk.exists(&sent) {
+    if !disk.exists(&sent)? {
         return Ok(false);
     }
     disk.rename(&sent, &snap_dir.join(DATABASE))?;
@@ -121,7 +121,7 @@ impl Snapshotter {
         let tmp = self.dir.join(format!("{}.tmp", file_name(snapshot)));
         let bytes = encode(snapshot);
         let write = || {
-            if self.disk.exists(&tmp) {
+            if self.disk.exists(&tmp)? {
                 self.disk.remove(&tmp)?;
             }
             let file = self.disk.open(&tmp, Open::Create)?;

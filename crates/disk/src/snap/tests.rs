@@ -140,7 +140,7 @@ fn i14102_damage_is_found_and_skipped() {
     let notes = [note(1, 10), note(1, 11)];
     let found = snaps.find(&notes).unwrap();
     assert_eq!((found.snapshot, found.broken), (Some(snapshot(1, 10)), vec![path.clone()]));
-    assert!(disk.exists(&path), "looking changes nothing");
+    assert!(disk.exists(&path).unwrap(), "looking changes nothing");
 }
 
 #[test]

@@ -57,7 +57,7 @@ pub(super) fn cut(
     }
     let copy = copy_path(tail);
     let keep = || {
-        if disk.exists(&copy) {
+        if disk.exists(&copy)? {
             disk.remove(&copy)?;
         }
         let file = disk.open(&copy, Open::Create)?;

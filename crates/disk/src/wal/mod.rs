@@ -145,7 +145,7 @@ impl Wal {
         options: Options,
     ) -> Result<Wal, WalError> {
         let at = |path: &Path| in_file(path.to_owned());
-        if exists(disk.as_ref(), dir) {
+        if exists(disk.as_ref(), dir)? {
             return Err(WalError::Exists(dir.into()));
         }
         let tmp = dir.join(segment::NEXT);
@@ -468,14 +468,17 @@ impl Wal {
     }
 }
 
-/// True if there is a log in this directory.
-pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
-    segments(disk, dir).is_ok_and(|s| !s.is_empty())
+/// Whether there is a log in this directory. A directory that cannot be read is an error.
+pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
+    match segments(disk, dir) {
+        Err(WalError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        found => Ok(!found?.is_empty()),
+    }
 }
 
 /// Durably removes the log in this directory, if there is one. The directory and its other files stay.
 pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-    if !exists(disk, dir) {
+    if !exists(disk, dir)? {
         return Ok(());
     }
     for segment in segments(disk, dir)? {

@@ -144,7 +144,7 @@ pub(super) fn open(
         }
     }
     for stale in segment::UNFINISHED.map(|name| dir.join(name)) {
-        if disk.exists(&stale) {
+        if disk.exists(&stale).map_err(in_file(stale.clone()))? {
             disk.remove(&stale).map_err(in_file(stale))?;
         }
     }

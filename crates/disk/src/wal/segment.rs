@@ -54,7 +54,7 @@ pub fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalErro
 /// Creates and locks a file, and preallocates `size` bytes. An existing file at `path` is replaced.
 pub(super) fn create(disk: &dyn Disk, path: &Path, size: u64) -> Result<Arc<dyn File>, WalError> {
     let make = || -> io::Result<Option<Arc<dyn File>>> {
-        if disk.exists(path) {
+        if disk.exists(path)? {
             disk.remove(path)?;
         }
         let file = disk.open(path, Open::Create)?;

@@ -342,9 +342,9 @@ fn a_second_note_of_a_snapshot_from_the_leader_ends_nothing() {
 #[test]
 fn one_log_one_owner() {
     let disk = disk();
-    assert!(!exists(&disk, dir()));
+    assert!(!exists(&disk, dir()).unwrap());
     let wal = create(&disk);
-    assert!(exists(&disk, dir()));
+    assert!(exists(&disk, dir()).unwrap());
     let again = Wal::create(Arc::new(disk.clone()), dir(), b"", SMALL);
     assert!(matches!(again, Err(WalError::Exists(_))));
     assert!(matches!(open(&disk), Err(WalError::Locked(_))));

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
 use etch_cli::{Args, Command, Flag, Matches, Program, columns};
-use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
+use etch_tls::certs_dir::{self, CA_CERT, CA_KEY, Kind, Paths};
 
 use self::request::{Requests, check_name, extra_hosts, members, requests};
 use self::store::{MEMBERS, Owner, SETTINGS, Store};
@@ -103,8 +103,11 @@ fn add(matches: &Matches) -> Result<()> {
 /// Creates the requested certificates that do not exist yet. Returns the output instead of printing
 /// it, so that a closed pipe cannot interrupt the work.
 fn add_missing(store: &Store, requests: &Requests, days: i64) -> Result<String> {
-    let exists = |name: &str| store.dir.join(name).symlink_metadata().is_ok();
-    for (name, (kind, subject)) in requests.iter().filter(|(name, _)| exists(name)) {
+    let exists = |name: &str| certs_dir::has_entry(&store.dir.join(name));
+    for (name, (kind, subject)) in requests {
+        if !exists(name)? {
+            continue;
+        }
         let Owner { kind: has, cert, paths, .. } = store.owner(name)?;
         let renew = format!("etch certs renew {name}");
         let why = if has != *kind || cert.subject.common_name != subject.common_name {
@@ -120,7 +123,7 @@ fn add_missing(store: &Store, requests: &Requests, days: i64) -> Result<String> 
     }
     let mut lines = Vec::new();
     for (name, (kind, subject)) in requests {
-        let verb = match exists(name) {
+        let verb = match exists(name)? {
             true => "Kept",
             false => store.add(name, *kind, subject, days).map(|()| "Made")?,
         };

@@ -84,7 +84,7 @@ impl Store {
         write(&paths.key, &key.serialize_pem(), PRIVATE)?;
         self.write_certificates(&paths, &cert)?;
         let password = self.dir.join(PASSWORD);
-        if kind == Kind::Member && password.exists() {
+        if kind == Kind::Member && password.try_exists().map_err(failed("stat", &password))? {
             write(new.path().join(PASSWORD), &read(&password)?, PRIVATE)?;
         }
         let dir = self.dir.join(name);
@@ -142,8 +142,14 @@ pub fn names(dir: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed("open", dir))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') && name != "lost+found" && dir.join(&name).is_dir() {
-            names.push(name);
+        if name.starts_with('.') || name == "lost+found" {
+            continue;
+        }
+        let path = dir.join(&name);
+        match fs::metadata(&path) {
+            Ok(metadata) if metadata.is_dir() => names.push(name),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("stat", &path)(e)),
+            _ => {}
         }
     }
     names.sort();

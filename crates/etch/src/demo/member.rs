@@ -115,7 +115,7 @@ impl Member {
     /// Kills the member's process and deletes its data directory.
     pub fn wipe(&mut self) -> Result<()> {
         self.stop();
-        if self.data.exists() {
+        if self.data.try_exists()? {
             fs::remove_dir_all(&self.data)?;
         }
         Ok(())

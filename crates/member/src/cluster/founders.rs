@@ -44,9 +44,10 @@ fn file(snap_dir: &Path) -> PathBuf {
     snap_dir.with_file_name("uncompared")
 }
 
-/// Whether any initial member has not yet been verified to have started with the same keys.
+/// Whether any initial member has not yet been verified to have started with the same keys. True
+/// if that cannot be found out.
 pub(super) fn is_pending(member: &Member) -> bool {
-    file(&member.snap_dir).exists()
+    !matches!(file(&member.snap_dir).try_exists(), Ok(false))
 }
 
 /// Durably records the members that are still to be compared, so that a restart does not skip them.
@@ -58,7 +59,7 @@ pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, list: &Uncompared) -> i
         return disk.remove(&path);
     }
     let unfinished = path.with_extension("tmp");
-    if disk.exists(&unfinished) {
+    if disk.exists(&unfinished)? {
         disk.remove(&unfinished)?;
     }
     let mut text = String::from(if list.began_empty { BEGAN_EMPTY } else { "" });
@@ -74,7 +75,7 @@ pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, list: &Uncompared) -> i
 /// cut off. Older releases did not sync the file.
 fn load_uncompared(disk: &dyn Disk, snap_dir: &Path) -> Option<Uncompared> {
     let path = file(snap_dir);
-    if !disk.exists(&path) {
+    if matches!(disk.exists(&path), Ok(false)) {
         return Some(Uncompared::default());
     }
     let bytes = read_all(disk.open(&path, Open::Read).ok()?.as_ref()).ok()?;

@@ -9,6 +9,7 @@ use std::{fmt, fs};
 use anyhow::anyhow;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
+use etch_disk::fs::absent_as_none;
 use etch_os::log_error;
 use etch_raft_node::{DIVERGED, Identity};
 use http::HeaderMap;
@@ -114,12 +115,13 @@ fn explain(why: &str, marker: &Path) -> String {
     )
 }
 
-/// Refuses a data directory whose member was stopped because another cluster with the same id has
-/// contacted it.
+/// Says what has happened and what to do, if the member of this data directory was stopped because
+/// another cluster with the same id has contacted it.
 ///
 /// # Errors
-/// The text says what has happened and what to do.
-pub fn check_not_diverged(snap_dir: &Path) -> anyhow::Result<()> {
+/// The marker file cannot be read.
+pub fn why_diverged(snap_dir: &Path) -> anyhow::Result<Option<String>> {
     let path = marker(snap_dir);
-    fs::read_to_string(&path).map_or(Ok(()), |why| Err(anyhow!(explain(&why, &path))))
+    let why = absent_as_none(fs::read(&path)).map_err(|e| anyhow!("{}: {e}", path.display()))?;
+    Ok(why.map(|why| explain(&String::from_utf8_lossy(&why), &path)))
 }

@@ -191,7 +191,7 @@ mod tests {
         let dir = dir.path();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let state = StateConfig::default();
-        let origin = etch_raft_node::comparison::Origin::open(Arc::clone(&disk), dir);
+        let origin = etch_raft_node::comparison::Origin::open(Arc::clone(&disk), dir).unwrap();
         let snapshots = Snapshotter::new(Arc::clone(&disk), dir);
         Receiver {
             snap_dir: dir.to_owned(),

@@ -7,7 +7,6 @@ mod settings;
 
 use std::sync::Arc;
 
-use anyhow::anyhow;
 use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::wal::WalError;
@@ -56,8 +55,7 @@ impl<'a> Startup<'a> {
         // the member. With `--auto-join` the markers always count, because the member resets
         // itself.
         if !is_new || config.mode().joins_by_itself() {
-            check_not_marked(&recovery, disk.as_ref())
-                .map_err(|why| StartError::Damaged(StartFailure::new(why.to_string(), None)))?;
+            check_not_marked(&recovery, disk.as_ref())?;
         }
         let dialer = peers::dialer(config, log)?;
         Ok(Self { config, log, disk, recovery, dialer, is_new, remotes: Vec::new() })
@@ -104,7 +102,7 @@ impl<'a> Startup<'a> {
         lease_times::resume(&recovery.snap_dir, state.index(), state.lessor());
         let threshold = self.config.bootstrap_defrag_threshold_megabytes;
         defrag::at_start(recovered.backend.as_ref(), threshold, log).map_err(|e| e.to_string())?;
-        Ok(Stopped::new(self, recovered))
+        Stopped::new(self, recovered)
     }
 
     /// Opens the copy of a source's database, as a replica.
@@ -112,7 +110,7 @@ impl<'a> Startup<'a> {
         // The voters enforce the quota when they apply an entry. A replica must raise no alarm.
         self.recovery.state.quota_bytes = 0;
         let recovered = self.recovery.open_copy(&self.disk, identity);
-        Ok(Stopped::new(self, recovered.map_err(|error| error.to_string())?))
+        Stopped::new(self, recovered.map_err(|error| error.to_string())?)
     }
 
     fn open(
@@ -158,14 +156,17 @@ impl<'a> Startup<'a> {
     }
 }
 
-fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> anyhow::Result<()> {
-    outsider::check_not_diverged(&recovery.snap_dir)?;
-    let Some(why) = recovery.marked(disk) else { return Ok(()) };
-    Err(anyhow!(
+fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), StartError> {
+    let damaged = |why| StartError::Damaged(StartFailure::new(why, None));
+    if let Some(why) = outsider::why_diverged(&recovery.snap_dir)? {
+        return Err(damaged(why));
+    }
+    let Some(why) = recovery.marked(disk).map_err(|e| e.to_string())? else { return Ok(()) };
+    Err(damaged(format!(
         "the data of this member is marked as damaged: {why}. With --auto-join the member replaces itself. To use the \
          data all the same, delete {}",
         recovery.member_dir().join(REPLACE).display()
-    ))
+    )))
 }
 
 fn explain(error: RecoverError, recovery: &Recovery) -> StartError {

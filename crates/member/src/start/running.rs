@@ -11,7 +11,7 @@ use etch_raft_node::driver::{Committer, Installer, LogWriter};
 use etch_raft_node::{Node, Recovered, Recovery};
 use etch_raft_transport::{Client, Transport};
 
-use super::{Startup, settings};
+use super::{StartError, Startup, settings};
 use crate::background::BackgroundPool;
 use crate::clock::{Clock, unix_ms};
 use crate::cluster::ClusterTasks;
@@ -46,7 +46,7 @@ pub struct Running {
 }
 
 impl<'a> Stopped<'a> {
-    pub(super) fn new(startup: Startup<'a>, recovered: Recovered) -> Self {
+    pub(super) fn new(startup: Startup<'a>, recovered: Recovered) -> Result<Self, StartError> {
         let Recovered { identity, mut wal, backend, member, .. } = recovered;
         let config = startup.config;
         let log = startup.log;
@@ -61,7 +61,12 @@ impl<'a> Stopped<'a> {
         let lifecycle = Lifecycle::new(&inbox, log);
         let metrics = Arc::new(Metrics::new(config));
         let snapshots = Snapshotter::new(Arc::clone(&startup.disk), &startup.recovery.snap_dir);
-        let origin = Origin::open(Arc::clone(&startup.disk), startup.recovery.member_dir());
+        let member_dir = startup.recovery.member_dir();
+        let unreadable = |error| format!("cannot read {}: {error}", member_dir.display());
+        let origin = Origin::open(Arc::clone(&startup.disk), member_dir).map_err(unreadable)?;
+        let comparison =
+            Comparison::new(state.digests(), Arc::clone(&origin), backend.is_damaged())
+                .map_err(unreadable)?;
         let failed_snapshots = Arc::default();
         let link = Link {
             failed_snapshots: Arc::clone(&failed_snapshots),
@@ -94,7 +99,7 @@ impl<'a> Stopped<'a> {
             inbox,
             store: Arc::clone(state.store()),
             lessor: Arc::clone(state.lessor()),
-            comparison: Comparison::new(state.digests(), origin, backend.is_damaged()),
+            comparison,
             hub: Arc::clone(state.hub()),
             members: Arc::clone(state.shared_members()),
             alarms: Arc::clone(state.shared_alarms()),
@@ -135,7 +140,7 @@ impl<'a> Stopped<'a> {
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
         let backend = Arc::clone(&member.backend);
         let committer = Committer { member: us, backend, snapshots, max_snapshots: snap::KEEP };
-        Self { member, config, node, log_writer, committer, received }
+        Ok(Self { member, config, node, log_writer, committer, received })
     }
 
     /// Starts the threads. The outcomes of each network thread's calls go to its mailbox. The caller must run the

@@ -61,6 +61,7 @@ impl Reclaimer {
         let mut files: Vec<File> = paths.take(OPEN_FILES_MAX).filter_map(open).collect();
         let result = delete();
         // A file that still has a name must stay whole. That can also be a hard link in a backup.
+        // Lossy: after an error the file is only closed.
         files.retain(|file| file.metadata().is_ok_and(|file| file.nlink() == 0));
         if !files.is_empty() {
             // If the reclaim thread is not running, the files are closed, and so freed, here.
@@ -87,6 +88,7 @@ fn run(batches: &Receiver<Vec<File>>, pause: Duration) {
 /// Shortens the last file, and closes it once it is empty or cannot be shortened.
 fn step(files: &mut Vec<File>) {
     let Some(file) = files.last() else { return };
+    // Lossy: after an error the file is only closed.
     let left = file.metadata().map_or(0, |file| file.len().saturating_sub(STEP_BYTES));
     if left == 0 || file.set_len(left).is_err() {
         files.pop();

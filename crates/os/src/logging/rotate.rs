@@ -89,6 +89,7 @@ impl RotatedFile {
     /// Reopens the path if it no longer refers to the open file.
     pub(super) fn follow_name(&mut self) -> io::Result<()> {
         let id = |file: &fs::Metadata| (file.dev(), file.ino());
+        // Lossy: opening the same file again does no harm.
         let named = fs::metadata(&self.path).ok();
         if named.is_none_or(|named| self.file.metadata().is_ok_and(|open| id(&open) != id(&named)))
         {
@@ -159,8 +160,9 @@ impl RotatedFile {
             Some(folder) if folder != Path::new("") => folder,
             _ => Path::new("."),
         };
-        let found = fs::read_dir(folder)?.filter_map(|entry| {
-            let path = entry.ok()?.path();
+        let entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+        let found = entries.iter().filter_map(|entry| {
+            let path = entry.path();
             let name = path.file_name()?.to_str()?.strip_prefix(&stem)?.strip_prefix('-')?;
             // With the `compress` option, rotated files end in `.gz`.
             let names = [name, name.strip_suffix(".gz").unwrap_or(name)];

@@ -48,14 +48,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Origin {
     /// Loads the `copied` marker file from `dir`, the `member` directory.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Arc<Self> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Arc<Self>> {
         let path = dir.join(COPIED);
-        let mut copied = disk.exists(&path).then(|| {
+        let mut copied = disk.exists(&path)?.then(|| {
             let text = disk.open(&path, Open::Read).and_then(|file| read_all(file.as_ref()));
             serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default()
         });
         mutant!(CopyForgotten, copied = None);
-        Arc::new(Self { disk, dir: dir.into(), copied: Mutex::new(copied), file: Mutex::default() })
+        let copied = Mutex::new(copied);
+        Ok(Arc::new(Self { disk, dir: dir.into(), copied, file: Mutex::default() }))
     }
 
     /// Returns the origin of the data if the data is an unverified snapshot.
@@ -64,7 +65,7 @@ impl Origin {
     }
 
     /// Whether a majority had other data when the member was last compared.
-    pub fn was_outvoted(&self) -> bool {
+    pub fn was_outvoted(&self) -> io::Result<bool> {
         self.disk.exists(&self.dir.join(OUTVOTED))
     }
 
@@ -73,7 +74,7 @@ impl Origin {
     pub fn store_outvoted(&self, is_outvoted: impl FnOnce() -> bool) -> io::Result<()> {
         let _file = lock(&self.file);
         let path = self.dir.join(OUTVOTED);
-        match (is_outvoted(), self.was_outvoted()) {
+        match (is_outvoted(), self.was_outvoted()?) {
             (true, false) => self.disk.open(&path, Open::Create)?.sync()?,
             (false, true) => self.disk.remove(&path)?,
             _ => return Ok(()),
@@ -93,7 +94,7 @@ impl Origin {
         let path = self.dir.join(COPIED);
         let file = self
             .disk
-            .open(&path, if self.disk.exists(&path) { Open::Write } else { Open::Create })?;
+            .open(&path, if self.disk.exists(&path)? { Open::Write } else { Open::Create })?;
         file.write_at(&serde_json::to_vec(&copied)?, 0)?;
         file.sync()?;
         self.disk.sync_dir(&self.dir)?;

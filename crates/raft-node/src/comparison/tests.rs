@@ -223,7 +223,7 @@ impl Replica {
     }
 
     fn compare(&self, asks: &Self) -> Compared {
-        let origin = Origin::open(Arc::new(MemDisk::new()), Path::new("/"));
+        let origin = Origin::open(Arc::new(MemDisk::new()), Path::new("/")).unwrap();
         respond(&digests_to_compare(asks.1.digests()), self.1.digests(), &origin).compared.remove(0)
     }
 }
@@ -301,7 +301,7 @@ fn the_search_tells_missing_users_roles_and_leases_from_changed_ones() {
 
 #[test]
 fn an_outvoted_member_stays_so_over_a_restart_until_a_majority_has_its_data() {
-    let origin = Origin::open(Arc::new(MemDisk::new()), Path::new("/"));
+    let origin = Origin::open(Arc::new(MemDisk::new()), Path::new("/")).unwrap();
     let mut judge = Judge::new(false);
     for (answers, is_outvoted) in [
         (&[(2, 'b', 0), (3, 'b', 0)][..], true),
@@ -311,7 +311,7 @@ fn an_outvoted_member_stays_so_over_a_restart_until_a_majority_has_its_data() {
     ] {
         judge.take(Method::Digest, &round(THREE, 0, answers));
         origin.store_outvoted(|| judge.is_outvoted()).unwrap();
-        judge = Judge::new(origin.was_outvoted());
+        judge = Judge::new(origin.was_outvoted().unwrap());
         assert_eq!([judge.is_outvoted(), judge.is_in_doubt()], [is_outvoted; 2]);
     }
 }

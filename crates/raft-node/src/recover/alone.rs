@@ -22,6 +22,7 @@ use etch_state::members::{Member, Members};
 use etch_state::raise::{Cause, raise_revision};
 use etch_state::{State, offline};
 
+use super::directory::exists;
 use super::error::at;
 use super::{RecoverError, Recovered, Recovery};
 use crate::SaveSnapshot;
@@ -52,7 +53,7 @@ impl Recovery {
         last: (u64, u64),
         unix_ms: u64,
     ) -> Result<i64, RecoverError> {
-        if let Some(why) = self.marked(disk.as_ref()) {
+        if let Some(why) = self.marked(disk.as_ref())? {
             return Err(RecoverError::Refused(format!("this member's data is damaged: {why}")));
         }
         let recovered = self.open_stored(disk)?;
@@ -120,7 +121,7 @@ impl Recovery {
     /// Installs the database that [`Recovery::recover_alone`] has built, if there is one. Each step may be repeated.
     pub(super) fn finish_alone(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
         let path = self.snap_dir.join(RECOVERED);
-        if !disk.exists(&path) {
+        if !exists(disk.as_ref(), &path)? {
             return Ok(());
         }
         let _lock = self.lock(disk.as_ref())?;

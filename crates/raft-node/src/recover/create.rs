@@ -12,7 +12,7 @@ use etch_state::members::{Member, cluster_id};
 use etch_state::raise::{Cause, Restore, raise_revision};
 use etch_state::{State, offline};
 
-use super::directory::remove_durably;
+use super::directory::{exists, remove_durably};
 use super::error::at;
 use super::{Identity, RecoverError, Recovery};
 use crate::restore::{NewDirectory, digest, parent, sync_parents};
@@ -128,13 +128,13 @@ impl Recovery {
 
     /// Whether the creation of a new cluster was interrupted. A WAL outside of `member` is then a
     /// leftover too.
-    pub(super) fn is_half_created(&self, disk: &dyn Disk) -> bool {
-        disk.exists(&self.work_dir()) && !disk.exists(self.member_dir())
+    pub(super) fn is_half_created(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        Ok(exists(disk, &self.work_dir())? && !exists(disk, self.member_dir())?)
     }
 
     /// Removes what an interrupted [`Recovery::create_cluster`] has left.
     pub(super) fn remove_half_created(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
-        if self.is_half_created(disk) {
+        if self.is_half_created(disk)? {
             // A crash must not bring back a `member` that was renamed back after an error.
             let data_dir = parent(self.member_dir());
             sync_dir_above(disk, data_dir).map_err(at(data_dir))?;

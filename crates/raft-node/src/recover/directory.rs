@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use etch_api::pb::etcdserverpb::Metadata;
-use etch_disk::fs::{Disk, File, Open, read_all, sync_dir_above};
-use etch_disk::wal::{self, RecordKind, SegmentName, WalError};
+use etch_disk::fs::{Disk, File, Open, absent_as_none, read_all, sync_dir_above};
+use etch_disk::wal::{self, RecordKind, SegmentName};
 use etch_disk::{backend, snap};
 use etch_state::offline;
 use prost::Message as _;
@@ -49,11 +49,13 @@ impl Recovery {
     /// Whether the directory certainly holds no vote, no entry and no key. False if it is damaged, marked or unreadable,
     /// and during a restore.
     pub fn is_empty(&self, disk: &dyn Disk) -> bool {
-        let has_blank_log = || Ok::<_, RecoverError>(!self.has_wal(disk)? || self.is_blank(disk)?);
-        self.marked(disk).is_none()
-            && !disk.exists(&self.member_dir().with_file_name(snap::RESTORING))
-            && self.has_blank_database(disk).unwrap_or(false)
-            && has_blank_log().unwrap_or(false)
+        let check = || -> Result<bool, RecoverError> {
+            Ok(self.marked(disk)?.is_none()
+                && !exists(disk, &self.member_dir().with_file_name(snap::RESTORING))?
+                && self.has_blank_database(disk).map_err(at(&self.db()))?
+                && (!self.has_wal(disk)? || self.is_blank(disk)?))
+        };
+        check().unwrap_or(false)
     }
 
     fn has_blank_database(&self, disk: &dyn Disk) -> io::Result<bool> {
@@ -72,11 +74,7 @@ impl Recovery {
     /// Whether there is a WAL, other than that of an interrupted [`Recovery::create_cluster`]. A directory that cannot be read is
     /// an error, so that it is not mistaken for a lost WAL.
     pub(super) fn has_wal(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        match wal::segments(disk, &self.wal_dir) {
-            Ok(segments) => Ok(!segments.is_empty() && !self.is_half_created(disk)),
-            Err(WalError::Io { error, .. }) if is_absent(&error) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+        Ok(wal::exists(disk, &self.wal_dir)? && !self.is_half_created(disk)?)
     }
 
     /// Records durably that this member's data must not be served again, for damage that opening it does not find.
@@ -84,7 +82,7 @@ impl Recovery {
         let path = self.member_dir().join(REPLACE);
         let write = || {
             // Keep the reason in an existing marker file.
-            if !disk.exists(&path) {
+            if !disk.exists(&path)? {
                 let file = disk.open(&path, Open::Create)?;
                 // The file's existence is the marker, so ignore a failure to write the reason to a
                 // full disk.
@@ -96,12 +94,17 @@ impl Recovery {
     }
 
     /// The reason why this member's data must not be served again, if a marker file gives one.
-    pub fn marked(&self, disk: &dyn Disk) -> Option<String> {
-        let markers = [REPLACE, DIVERGED].map(|name| self.member_dir().join(name));
-        let path = markers.iter().find(|path| disk.exists(path))?;
-        let text = disk.open(path, Open::Read).and_then(|file| read_all(file.as_ref()));
-        let text = String::from_utf8_lossy(&text.unwrap_or_default()).replace('\0', "");
-        Some(if text.is_empty() { format!("{} exists", path.display()) } else { text })
+    pub fn marked(&self, disk: &dyn Disk) -> Result<Option<String>, RecoverError> {
+        for path in [REPLACE, DIVERGED].map(|name| self.member_dir().join(name)) {
+            if !exists(disk, &path)? {
+                continue;
+            }
+            let text = disk.open(&path, Open::Read).and_then(|file| read_all(file.as_ref()));
+            let text = String::from_utf8_lossy(&text.unwrap_or_default()).replace('\0', "");
+            let why = if text.is_empty() { format!("{} exists", path.display()) } else { text };
+            return Ok(Some(why));
+        }
+        Ok(None)
     }
 
     /// Renames `member` to `member.old`, and moves a WAL in another place to `DIR.old`, replacing
@@ -112,33 +115,45 @@ impl Recovery {
     /// copy may be the only one that has some writes.
     pub fn set_aside(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let _lock = self.lock(disk)?;
-        let suffix = if self.is_behind_old(disk) { PARTIAL } else { OLD };
+        let suffix = if self.may_be_behind_old(disk)? { PARTIAL } else { OLD };
         // Move the WAL first, because a member could restart from a WAL without a database.
         if self.wal_dir != self.member_dir().join("wal") && self.has_wal(disk)? {
             move_wal_aside(disk, &self.wal_dir, suffix)?;
         }
-        if disk.exists(self.member_dir()) {
+        if exists(disk, self.member_dir())? {
             rename_aside(disk, self.member_dir(), suffix)?;
         }
         Ok(())
     }
 
-    fn is_behind_old(&self, disk: &dyn Disk) -> bool {
-        let index = |db: &Path| offline::consistent_index(&backend::open_read_only(disk, db)?);
+    /// Whether `member.old` may have newer data. An I/O error in either database leaves that open.
+    /// It does not stop the repair, which a bad sector may have made necessary.
+    fn may_be_behind_old(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        use io::ErrorKind::{InvalidData, NotFound};
+
+        // `None` for a database that is missing or damaged.
+        let index = |db: &Path| match backend::open_read_only(disk, db)
+            .and_then(|db| offline::consistent_index(&db))
+        {
+            Err(error) if matches!(error.kind(), InvalidData | NotFound) => Ok(None),
+            index => index.map(Some),
+        };
         let old = with_suffix(self.member_dir(), OLD).join("snap").join(snap::DATABASE);
-        disk.exists(&old) && index(&self.db()).is_ok_and(|own| own < index(&old).unwrap_or(1))
+        Ok(exists(disk, &old)?
+            && match (index(&self.db()), index(&old)) {
+                (Ok(own), Ok(old)) => own.is_some_and(|own| own < old.unwrap_or(1)),
+                _ => true,
+            })
     }
 
     /// Takes the lock of the database, if there is one, so that no server uses the directory.
     pub(super) fn lock(&self, disk: &dyn Disk) -> Result<Option<Arc<dyn File>>, RecoverError> {
-        let take = || match disk.open(&self.db(), Open::Write) {
-            Ok(file) if file.try_lock()? => Ok(Some(file)),
-            Ok(_) => Err(io::Error::new(
+        let take = || match absent_as_none(disk.open(&self.db(), Open::Write))? {
+            Some(file) if !file.try_lock()? => Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 "the database is in use by another process",
             )),
-            Err(error) if is_absent(&error) => Ok(None),
-            Err(error) => Err(error),
+            file => Ok(file),
         };
         take().map_err(at(&self.db()))
     }
@@ -149,8 +164,9 @@ impl Recovery {
     }
 }
 
-pub(super) fn is_absent(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+/// [`Disk::exists`], with the path in the error.
+pub(super) fn exists(disk: &dyn Disk, path: &Path) -> Result<bool, RecoverError> {
+    disk.exists(path).map_err(at(path))
 }
 
 fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
@@ -176,9 +192,10 @@ fn move_wal_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), Recov
         .map_err(at(&aside))?;
     let segments = wal::segments(disk, dir)?;
     let last_aside = wal::segments(disk, &aside)?.pop();
-    let was_interrupted = last_aside
-        .zip(segments.first())
-        .is_some_and(|(last, first)| last.seq + 1 == first.seq || is_copy(disk, &last, first));
+    let was_interrupted = match last_aside.zip(segments.first()) {
+        Some((last, first)) => last.seq + 1 == first.seq || is_copy(disk, &last, first)?,
+        None => false,
+    };
     if !was_interrupted {
         wal::remove(disk, &with_suffix(dir, PARTIAL))?;
         wal::remove(disk, &aside)?;
@@ -191,10 +208,15 @@ fn move_wal_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), Recov
 }
 
 /// Whether two segments are equal, as after a crash between copying a segment and removing it.
-fn is_copy(disk: &dyn Disk, copy: &SegmentName, original: &SegmentName) -> bool {
-    let read = |path: &Path| read_all(disk.open(path, Open::Read)?.as_ref());
-    copy.seq == original.seq
-        && matches!((read(&copy.path), read(&original.path)), (Ok(a), Ok(b)) if a == b)
+fn is_copy(
+    disk: &dyn Disk,
+    copy: &SegmentName,
+    original: &SegmentName,
+) -> Result<bool, RecoverError> {
+    let read = |path: &Path| {
+        disk.open(path, Open::Read).and_then(|file| read_all(file.as_ref())).map_err(at(path))
+    };
+    Ok(copy.seq == original.seq && read(&copy.path)? == read(&original.path)?)
 }
 
 /// Moves a file durably. It is copied if its directory is a link to another file system.
@@ -203,7 +225,7 @@ fn move_file(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
             let bytes = read_all(disk.open(from, Open::Read)?.as_ref())?;
             let unfinished = to.with_file_name(COPYING);
-            if disk.exists(&unfinished) {
+            if disk.exists(&unfinished)? {
                 disk.remove(&unfinished)?;
             }
             let copy = disk.open(&unfinished, Open::Create)?;
@@ -220,7 +242,7 @@ fn move_file(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
 
 /// Removes a directory, if it exists.
 pub(super) fn remove_durably(disk: &dyn Disk, dir: &Path) -> Result<(), RecoverError> {
-    if !disk.exists(dir) {
+    if !exists(disk, dir)? {
         return Ok(());
     }
     disk.remove_dir_all(dir).and_then(|()| sync_dir_above(disk, parent(dir))).map_err(at(dir))

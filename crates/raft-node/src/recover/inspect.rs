@@ -17,7 +17,7 @@ use super::{Identity, MEMBERS_FROM_TABLE, Recovery, alone, conf_change};
 
 impl Recovery {
     /// Reads the table of members, and the log from the applied entry on. The returned table is
-    /// empty if the data is damaged. Returns `None` if the ids cannot be read or another process
+    /// empty if the data is damaged or unreadable. Returns `None` if the ids cannot be read or another process
     /// uses the directory.
     pub fn inspect(&self, disk: &dyn Disk) -> Option<StoredMember> {
         drop(self.lock(disk).ok()?);
@@ -51,11 +51,12 @@ impl Recovery {
         for (index, change) in changes {
             found.follow(&change, index <= commit);
         }
+        let was_outvoted = disk.exists(&self.member_dir().join(crate::comparison::OUTVOTED));
         // An incomplete member table could make this member look like the sole voter.
-        if read.is_err() || !has_start {
+        if read.is_err() || was_outvoted.is_err() || !has_start {
             found.members.clear();
         }
-        found.was_outvoted = disk.exists(&self.member_dir().join(crate::comparison::OUTVOTED));
+        found.was_outvoted = was_outvoted.unwrap_or(false);
         Some(found)
     }
 
@@ -66,7 +67,7 @@ impl Recovery {
 
     fn inspect_database(&self, disk: &dyn Disk) -> io::Result<StoredMember> {
         let recovered = self.snap_dir.join(alone::RECOVERED);
-        let path = if disk.exists(&recovered) { recovered } else { self.db() };
+        let path = if disk.exists(&recovered)? { recovered } else { self.db() };
         let database = backend::open_read_only(disk, &path)?;
         let table = Members::load(&database)?;
         let applied = offline::consistent_index(&database)?;

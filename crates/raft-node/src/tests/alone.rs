@@ -176,7 +176,7 @@ fn a_recovered_database_that_the_log_has_passed_is_discarded() {
     write(&disk, STALE, &read(&recovered, "/data/member/snap/db"));
     let world = World::start(disk, &small());
     assert_eq!((world.node.view().last_entry(), world.node.state().members().len()), (last, 3));
-    assert!(!world.disk.exists(STALE.as_ref()));
+    assert!(!world.disk.exists(STALE.as_ref()).unwrap());
 }
 
 #[test]

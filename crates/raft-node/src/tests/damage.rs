@@ -148,12 +148,12 @@ fn a_blank_log_is_empty_unless_it_is_marked_or_being_restored() {
     let blank = MemDisk::new();
     assert!(small().is_empty(&blank));
     drop(Recovery { joins: Some(7), ..small() }.open(&shared(&blank)).expect("a new directory"));
-    assert!(small().is_empty(&blank) && small().marked(&blank).is_none());
+    assert!(small().is_empty(&blank) && small().marked(&blank).unwrap().is_none());
     for name in ["member/replace", "member/diverged", "member.restoring"] {
         let disk = blank.crash(Crash::KeepAll);
         write(&disk, Path::new("/data").join(name), b"why");
         assert!(!small().is_empty(&disk), "{name}");
-        assert_eq!(small().marked(&disk).as_deref(), name.contains('/').then_some("why"));
+        assert_eq!(small().marked(&disk).unwrap().as_deref(), name.contains('/').then_some("why"));
     }
 }
 
@@ -164,7 +164,7 @@ fn a_mark_is_durable_even_on_a_full_disk() {
         let disk = before.crash(Crash::KeepAll);
         disk.set_capacity(capacity);
         small().mark_damaged(&disk, "lost").expect("a name needs no room");
-        assert_eq!(small().marked(&disk.crash(Crash::LoseAll)).as_deref(), Some(why));
+        assert_eq!(small().marked(&disk.crash(Crash::LoseAll)).unwrap().as_deref(), Some(why));
     }
 }
 
@@ -186,7 +186,7 @@ fn a_crash_while_setting_aside_keeps_the_damaged_copy_and_its_mark() {
             &before,
             |disk| recovery.set_aside(disk.as_ref()),
             |disk, is_done| {
-                let is_marked = recovery.marked(&disk).as_deref() == Some("lost");
+                let is_marked = recovery.marked(&disk).unwrap().as_deref() == Some("lost");
                 assert!(if is_marked { !is_done } else { recovery.is_empty(&disk) });
                 recovery.set_aside(&disk).expect("it can be repeated");
                 assert!(recovery.is_empty(&disk));
@@ -226,7 +226,7 @@ fn repairs_leave_other_files_in_the_wal_directory_alone() {
     recovery.set_aside(&disk).expect("the disk works");
     drop(recovery.open(&shared(&disk)).expect("it is empty"));
     recovery.set_aside(&disk).expect("the disk works");
-    assert!(recovery.is_empty(&disk) && others.iter().all(|dir| disk.exists(dir)));
+    assert!(recovery.is_empty(&disk) && others.iter().all(|dir| disk.exists(dir).unwrap()));
 }
 
 #[test]

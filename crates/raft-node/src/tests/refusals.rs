@@ -84,7 +84,7 @@ fn a_database_that_cannot_be_opened_is_not_set_aside() {
     let disk = with_keys(&small(), 1);
     let refusing = RefusingDisk(shared(&disk), Refuses::Access(DB));
     let error = small().set_aside(&refusing).expect_err("there is no lock");
-    assert!(error.to_string().contains("denied") && disk.exists(Path::new(DB)), "{error}");
+    assert!(error.to_string().contains("denied") && disk.exists(Path::new(DB)).unwrap(), "{error}");
 }
 
 #[test]

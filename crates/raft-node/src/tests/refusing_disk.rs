@@ -3,14 +3,18 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use etch_disk::fs::{Disk, File, Open};
 
 /// The calls that a [`RefusingDisk`] refuses.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 pub(super) enum Refuses {
     /// Any access to this path or below it.
     Access(&'static str),
+    /// One access, with an I/O error. The counter has the number of accesses before that one, and
+    /// is negative afterwards.
+    Once(&'static AtomicI64),
     /// A sync of the root directory, which this user may enter but not read.
     SyncOfRoot,
     /// A rename into another directory, as if each directory were a file system of its own.
@@ -24,6 +28,9 @@ impl RefusingDisk {
     fn enter(&self, path: &Path) -> io::Result<&dyn Disk> {
         match self.1 {
             Refuses::Access(to) if path.starts_with(to) => Err(ErrorKind::PermissionDenied.into()),
+            Refuses::Once(left) if left.fetch_sub(1, Ordering::Relaxed) == 0 => {
+                Err(io::Error::other("input/output error"))
+            }
             _ => Ok(self.0.as_ref()),
         }
     }
@@ -36,14 +43,14 @@ impl Disk for RefusingDisk {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.enter(dir)?.list(dir)
     }
-    fn exists(&self, path: &Path) -> bool {
-        self.enter(path).is_ok_and(|disk| disk.exists(path))
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        self.enter(path)?.exists(path)
     }
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.enter(dir)?.create_dir_all(dir)
     }
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if self.1 == Refuses::Moves && from.parent() != to.parent() {
+        if matches!(self.1, Refuses::Moves) && from.parent() != to.parent() {
             return Err(ErrorKind::CrossesDevices.into());
         }
         self.enter(from)?.rename(from, to)
@@ -55,7 +62,7 @@ impl Disk for RefusingDisk {
         self.enter(dir)?.remove_dir_all(dir)
     }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        if self.1 == Refuses::SyncOfRoot && dir == Path::new("/") {
+        if matches!(self.1, Refuses::SyncOfRoot) && dir == Path::new("/") {
             return Err(ErrorKind::PermissionDenied.into());
         }
         self.enter(dir)?.sync_dir(dir)

@@ -234,6 +234,7 @@ async fn check_init_password(join: &JoinState, head: &Parts) -> Result<(), Refus
 /// Reads the SHA-256 at the end of a snapshot file. The restore verifies it later.
 fn snapshot_digest(file: &File) -> Option<[u8; 32]> {
     let mut digest = [0; 32];
+    // Lossy: the restore reads the same file, and reports the error.
     let offset = file.metadata().ok()?.len().checked_sub(digest.len() as u64)?;
     file.read_exact_at(&mut digest, offset).ok().map(|()| digest)
 }

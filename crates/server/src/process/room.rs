@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use etch_config::Config;
+use etch_disk::fs::absent_as_none;
 use etch_gotext::os_error_text;
 
 /// The disk space of a new WAL: the first segment and the preallocated next segment.
@@ -29,17 +30,17 @@ pub(crate) fn check_directory(dir: &Path, bytes: u64) -> anyhow::Result<()> {
     let parent = dir.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let failed =
         |e: io::Error| anyhow!("cannot write to {}: {}", parent.display(), os_error_text(&e));
-    if parent.is_symlink() && !parent.exists() {
+    if !parent.try_exists().map_err(failed)? && parent.read_link().is_ok() {
         bail!("{} is a link to nothing; is its volume mounted?", parent.display());
     }
-    if is_mount_point(dir, parent) {
+    if is_mount_point(dir, parent).map_err(failed)? {
         let dir = dir.display();
         bail!("{dir} is a mount point, which cannot be renamed; use a directory within it");
     }
     write_in(parent).map_err(failed)?;
     let stats = rustix::fs::statvfs(parent).map_err(|e| failed(e.into()))?;
     // The current data will replace the `.old` copy from the last repair, which frees that space.
-    let freed = if dir.exists() { size_on_disk(&old(dir)) } else { 0 };
+    let freed = if dir.try_exists().map_err(failed)? { size_on_disk(&old(dir)) } else { 0 };
     // Skip the check on file systems that report a size of zero.
     if stats.f_blocks > 0
         && stats.f_bavail.saturating_mul(stats.f_frsize) < bytes.saturating_sub(freed)
@@ -64,18 +65,17 @@ fn write_in(dir: &Path) -> io::Result<()> {
     file.write_all(b"\n")
 }
 
-fn is_mount_point(dir: &Path, parent: &Path) -> bool {
-    let (Ok(own), Ok(parent)) = (dir.symlink_metadata(), parent.canonicalize()) else {
-        return false;
-    };
+fn is_mount_point(dir: &Path, parent: &Path) -> io::Result<bool> {
+    let Some(own) = absent_as_none(dir.symlink_metadata())? else { return Ok(false) };
+    let parent = parent.canonicalize()?;
     let Ok(mounts) = fs::read_to_string("/proc/self/mounts") else {
-        return parent.metadata().is_ok_and(|parent| parent.dev() != own.dev());
+        return Ok(parent.metadata()?.dev() != own.dev());
     };
     // Prefer the mount table to device numbers: a bind mount can share its parent's device, while a
     // subvolume has its own device but can be renamed.
     let path = parent.join(dir.file_name().unwrap_or_default());
     let path = path.to_string_lossy().replace(' ', "\\040");
-    mounts.lines().any(|line| line.split(' ').nth(1) == Some(&path))
+    Ok(mounts.lines().any(|line| line.split(' ').nth(1) == Some(&path)))
 }
 
 fn old(dir: &Path) -> PathBuf {
@@ -86,7 +86,8 @@ fn old(dir: &Path) -> PathBuf {
 
 fn size_on_disk(path: &Path) -> u64 {
     match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::read_dir(path)
+        // Lossy: a size that is too small only makes the check stricter.
+        Ok(metadata) if metadata.is_dir() => fs::read_dir(path)
             .into_iter()
             .flatten()
             .flatten()

@@ -284,7 +284,10 @@ fn only_a_sound_and_newer_snapshot_is_taken() {
     assert_eq!(follower.state.install(old).err().unwrap().kind(), io::ErrorKind::InvalidInput);
     let gone = follower.incoming(Path::new("/snap/none.snap.db")).err().unwrap();
     assert_eq!(gone.kind(), io::ErrorKind::NotFound);
-    assert!(!follower.disk.exists(Path::new("/snap/none.snap.db")), "looking makes no file");
+    assert!(
+        !follower.disk.exists(Path::new("/snap/none.snap.db")).unwrap(),
+        "looking makes no file"
+    );
     let file = follower.disk.open(&path, Open::Write).unwrap();
     for page in 2..follower.backend.size() / 4096 {
         file.write_at(&[0xff; 4096], page * 4096).unwrap();

@@ -152,16 +152,22 @@ fn damaged_old_log(what: String, first: &Path, targets: &[Target]) -> Finding {
 
 /// Checks the SHA-256 at the end of a snapshot file, which a restore would verify.
 fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
-    let disk = files::disk();
-    let Ok(file) = disk.open(path, Open::Read) else { return };
-    let has_digest = file.len().is_ok_and(|len| digest::split(len).1);
-    if !has_digest {
+    let verify = || -> anyhow::Result<bool> {
+        let file = files::disk().open(path, Open::Read)?;
+        let (_, has_digest) = digest::split(file.len()?);
+        if has_digest {
+            digest::read(file.as_ref(), path, true, |_, _| Ok(()))?;
+        }
+        Ok(has_digest)
+    };
+    let has_digest = verify();
+    if matches!(has_digest, Ok(false)) {
         let what = "the file has no digest: it was not written by `snapshot save`, or is truncated";
         let action = "if the file is a database that was copied from a stopped member, restore it with `snapshot \
          restore --skip-hash-check`";
         let finding = Finding::new("no-digest", what, action);
         out.push(finding.on(targets, |_| Some((Severity::Warning, "refuses to restore the file"))));
-    } else if let Err(why) = digest::read(file.as_ref(), path, true, |_, _| Ok(())) {
+    } else if let Err(why) = has_digest {
         let finding = Finding::new("wrong-digest", why.to_string(), "take another snapshot");
         out.push(finding.on(targets, |_| Some((Severity::Error, "refuses to restore the file"))));
     }
@@ -187,7 +193,7 @@ pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
 }
 
 fn is_empty(wal: &Path) -> bool {
-    !wal.exists() || wal::segments(&RealDisk::new(), wal).is_ok_and(|found| found.is_empty())
+    matches!(wal::exists(&RealDisk::new(), wal), Ok(false))
 }
 
 /// Returns the finding for a WAL directory that is missing or empty.

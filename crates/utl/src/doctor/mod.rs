@@ -77,7 +77,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let doctor = Doctor { path, settings, asked };
     let database = input.database();
     let how = if matches.is_on("repair") { Open::Write } else { Open::Read };
-    let held = database.exists().then(|| files::hold(&database, matches, how)).transpose()?;
+    let held =
+        files::exists(&database)?.then(|| files::hold(&database, matches, how)).transpose()?;
     let report = doctor.examine(&input)?;
     let report = match matches.is_on("repair") {
         true => repair::run(&doctor, &input, report, matches, held.as_deref())?,
@@ -97,7 +98,7 @@ struct Doctor<'p> {
 }
 
 fn input(path: &Path, matches: &Matches, settings: &Settings) -> Result<Input, Failure> {
-    if !path.is_dir() {
+    if !files::is_dir(path)? {
         return Ok(Input::Snapshot(path.to_owned()));
     }
     let given = Some(matches.text("wal-dir")).filter(|dir| !dir.is_empty());
@@ -113,7 +114,7 @@ fn input(path: &Path, matches: &Matches, settings: &Settings) -> Result<Input, F
             return Err(Failure::new(exit::ERROR, go::io_error("open", dir, &e)));
         }
     }
-    if !member.is_dir() {
+    if !files::is_dir(&member)? {
         return Err(Failure::new(exit::ERROR, no_member(path)));
     }
     Ok(Input::Member { snap, wal })

@@ -16,7 +16,7 @@ use etch_cli::{Failure, Matches};
 use etch_disk::backend::{self, Backend as _, Batch, Bolt};
 use etch_disk::fs::real::exchange;
 use etch_disk::fs::{File as DiskFile, Open};
-use etch_disk::snap::{self, MemberRecord, Snapshotter, decode_v2, encode_v2};
+use etch_disk::snap::{self, MemberRecord, SnapError, Snapshotter, decode_v2, encode_v2};
 use etch_disk::wal::{self, Entries, Wal};
 use etch_gotext as go;
 use etch_state::members::{Downgrade, Members};
@@ -128,7 +128,10 @@ fn set_aside_damaged(snap: &Path) -> io::Result<()> {
     let disk = files::disk();
     for name in disk.list(snap)?.iter().filter(|name| name.ends_with(".snap")) {
         let path = snap.join(name);
-        let file = snap::read(disk.as_ref(), &path).ok();
+        let file = match snap::read(disk.as_ref(), &path) {
+            Err(SnapError::Corrupt { .. }) => None,
+            read => Some(read.map_err(io::Error::other)?),
+        };
         if file.is_none_or(|file| decode_v2(&file.data.unwrap_or_default()).is_none()) {
             disk.rename(&path, &snap.join(format!("{name}.broken")))?;
         }

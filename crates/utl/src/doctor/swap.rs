@@ -11,6 +11,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
+use etch_disk::fs::absent_as_none;
 use etch_disk::fs::real::free_space;
 use etch_disk::wal;
 use etch_gotext as go;
@@ -52,6 +53,7 @@ impl Swap {
         let copy = beside(&original, "repair-copy");
         let kept = free_name(&original, "before-repair");
         // The database counts twice, because the kept old files get a separate copy of it.
+        // Lossy: the size is an estimate, and the copy fails if there is no room.
         let database = fs::metadata(original.join("snap/db")).map_or(0, |file| file.len());
         Self { copy, kept, size: size_of(&original) + database, original }
     }
@@ -72,6 +74,7 @@ fn beside(original: &Path, what: &str) -> PathBuf {
 fn free_name(original: &Path, what: &str) -> PathBuf {
     let numbered = (2..).map(|number| beside(original, &format!("{what}-{number}")));
     let mut names = std::iter::once(beside(original, what)).chain(numbered);
+    // Lossy: if the name is in use after all, the rename fails, because the directory has files.
     names.find(|name| fs::symlink_metadata(name).is_err()).unwrap_or_default()
 }
 
@@ -81,13 +84,14 @@ fn size_of(path: &Path) -> u64 {
         return found.map_or(0, |file| file.len());
     }
     let Ok(entries) = fs::read_dir(path) else { return 0 };
+    // Lossy: the size is an estimate.
     entries.flatten().map(|entry| size_of(&entry.path())).sum()
 }
 
 /// Creates the working copy of each directory, and the unmodified second copy of the database.
 pub fn copy_all(swaps: &[Swap]) -> anyhow::Result<()> {
-    for swap in swaps.iter().filter(|swap| swap.copy.exists()) {
-        fs::remove_dir_all(&swap.copy)
+    for swap in swaps {
+        absent_as_none(fs::remove_dir_all(&swap.copy))
             .map_err(|e| anyhow!(go::io_error("remove", &swap.copy, &e)))?;
     }
     check_room(swaps)?;
@@ -150,17 +154,17 @@ fn copy(from: &Path, to: &Path, originals: &[&Path]) -> anyhow::Result<()> {
         let entry = entry.map_err(at(from))?;
         let source = entry.path();
         let target = to.join(entry.file_name());
-        let kind = entry.file_type().map_err(at(&source))?;
-        if kind.is_symlink() {
+        let file_type = entry.file_type().map_err(at(&source))?;
+        if file_type.is_symlink() {
             // Allow only a symlink to a directory that is copied itself, such as a separate WAL
             // directory. Through any other symlink, the repair would modify the original files.
             if !fs::canonicalize(&source).is_ok_and(|to| originals.contains(&to.as_path())) {
                 bail!("cannot repair through a link: {}", source.display());
             }
             fs::read_link(&source).and_then(|to| symlink(to, &target)).map_err(at(&source))?;
-        } else if kind.is_dir() {
+        } else if file_type.is_dir() {
             copy(&source, &target, originals)?;
-        } else if kind.is_file() {
+        } else if file_type.is_file() {
             fs::copy(&source, &target).map_err(at(&source))?;
             File::open(&target).and_then(|file| file.sync_all()).map_err(at(&target))?;
         }
@@ -178,20 +182,20 @@ pub fn own(swap: &Swap) -> anyhow::Result<()> {
 
 fn own_all(path: &Path, original: &Path, owner: (u32, u32)) -> anyhow::Result<()> {
     let failed = |e: io::Error| anyhow!(go::io_error("chown", path, &e));
-    let found = fs::symlink_metadata(path).map_err(failed)?;
-    if found.is_symlink() {
+    let metadata = fs::symlink_metadata(path).map_err(failed)?;
+    if metadata.is_symlink() {
         return Ok(());
     }
-    let old = fs::symlink_metadata(original).ok();
+    let old = absent_as_none(fs::symlink_metadata(original)).map_err(failed)?;
     let (user, group) = old.as_ref().map_or(owner, |old| (old.uid(), old.gid()));
-    if (found.uid(), found.gid()) != (user, group) {
+    if (metadata.uid(), metadata.gid()) != (user, group) {
         chown(path, Some(user), Some(group)).map_err(failed)?;
     }
     // Set the mode after `chown`, which can clear the setuid and setgid bits.
     if let Some(old) = old {
         fs::set_permissions(path, old.permissions()).map_err(failed)?;
     }
-    if found.is_dir() {
+    if metadata.is_dir() {
         for entry in fs::read_dir(path).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             own_all(&entry.path(), &original.join(entry.file_name()), owner)?;

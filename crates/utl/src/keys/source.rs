@@ -33,7 +33,7 @@ fn refuse_torn(root: &backend::Snapshot) -> Result<(), Failure> {
 /// Loads the state at `path`. Also returns the locked database file, which keeps servers from
 /// opening it.
 pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Failure> {
-    if !path.is_dir() {
+    if !files::is_dir(path)? {
         let (root, lock) = files::open_to_read(path, matches)?;
         if !matches.is_on("skip-hash-check")
             && !digest::check(lock.as_ref(), path).map_err(failed)?
@@ -64,7 +64,9 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let newest =
         snapshots.newest_record(&wal_dir, |_| Ok(true)).map_err(|why| in_log(why.into()))?;
     let index = newest.map_or(0, |snapshot| snapshot.index());
-    if index > state.index() && snap::was_sent(disk.as_ref(), snapshots.dir(), index) {
+    if index > state.index()
+        && snap::was_sent(disk.as_ref(), snapshots.dir(), index).map_err(failed)?
+    {
         // The member stopped after receiving a snapshot from the leader, but before installing it. Load the received
         // database instead.
         let sent = snapshots.db_path(index);

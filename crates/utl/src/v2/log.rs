@@ -3,8 +3,8 @@
 //! Before etcd 3.0, records were not padded to a multiple of eight bytes, which `etch_disk::wal`
 //! treats as corruption. This reader accepts both forms.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::{anyhow, bail};
 use crc32c::crc32c_append;
@@ -106,9 +106,10 @@ impl EntryCollector {
 
 /// The segments in order, from the last one that begins at or before an index.
 fn segments(dir: &Path, index: u64) -> anyhow::Result<Vec<PathBuf>> {
-    let names = fs::read_dir(dir).map_err(|e| anyhow!(go::io_error("open", dir, &e)))?;
+    let names = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let names = names.map_err(|e| anyhow!(go::io_error("open", dir, &e)))?;
     let mut found: Vec<(u64, u64, PathBuf)> = names
-        .flatten()
+        .iter()
         .filter_map(|name| {
             let path = name.path();
             let (seq, index) = path.file_name()?.to_str()?.strip_suffix(".wal")?.split_once('-')?;

@@ -13,8 +13,7 @@ mod transform;
 
 pub use transform::read_keys;
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -106,18 +105,13 @@ fn read(dir: &Path, wal_dir: &Path) -> anyhow::Result<RebuiltStore> {
 
 /// Returns the newest intact snapshot file.
 fn newest_snapshot(dir: &Path) -> anyhow::Result<Option<etch_api::pb::raftpb::Snapshot>> {
-    let names = fs::read_dir(dir).map_err(|e| anyhow!(go::io_error("open", dir, &e)))?;
-    let mut paths: Vec<PathBuf> = names
-        .flatten()
-        .map(|name| name.path())
-        .filter(|path| path.extension().is_some_and(|e| e == "snap"))
-        .collect();
-    paths.sort();
     let disk = files::disk();
+    let names = disk.list(dir).map_err(|e| anyhow!(go::io_error("open", dir, &e)))?;
     let mut broken = None;
-    for path in paths.iter().rev() {
-        match snap::read(disk.as_ref(), path) {
+    for name in names.iter().rev().filter(|name| name.ends_with(".snap")) {
+        match snap::read(disk.as_ref(), &dir.join(name)) {
             Ok(found) => return Ok(Some(found)),
+            Err(e @ snap::SnapError::Io { .. }) => return Err(anyhow!(e)),
             Err(e) => broken = broken.or(Some(anyhow!(e))),
         }
     }
@@ -176,7 +170,7 @@ fn write(
     matches: &Matches,
 ) -> Result<(), Failure> {
     let path = files::db_path(dir);
-    let bolt: Arc<Bolt> = if path.exists() {
+    let bolt: Arc<Bolt> = if files::exists(&path)? {
         files::open_to_write(&path, matches)?
     } else {
         let made = Bolt::open(files::disk(), &path, backend::Options::default());
@@ -198,6 +192,8 @@ fn write(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// Loads a data directory that etcd 3.4.23 wrote with `--enable-v2`: values set, compared,

@@ -408,7 +408,8 @@ impl World {
         };
         let node = Node::new(config, parts, self.now / MS);
         let rung = Arc::new(Rung::default());
-        let origin = Origin::open(Arc::clone(&door), self.directory().member_dir());
+        let origin = Origin::open(Arc::clone(&door), self.directory().member_dir())
+            .expect("only changes of the simulated disk fail");
         let snapshots = Snapshotter::new(door, SNAP_DIR.as_ref());
         let etcd = self.draw_etcd(member);
         let process = Process {

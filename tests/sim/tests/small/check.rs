@@ -26,7 +26,7 @@ pub fn recovers(disk: &MemDisk, known: &Known, deep: bool) -> anyhow::Result<()>
 /// Checks that the last snapshot recorded in the WAL has an intact `.snap` file, which etcd needs
 /// to start.
 fn check_snapshot(disk: &MemDisk) -> anyhow::Result<()> {
-    if !wal::exists(disk, &wal_dir()) {
+    if !wal::exists(disk, &wal_dir())? {
         // The power failed before there was a log.
         return Ok(());
     }
@@ -47,7 +47,7 @@ fn check_snapshot(disk: &MemDisk) -> anyhow::Result<()> {
 /// The B+tree has no entry that the log lacks (invariant I4).
 fn check_order(disk: &MemDisk) -> anyhow::Result<()> {
     let db = snap_dir().join("db");
-    if !wal::exists(disk, &wal_dir()) || !disk.exists(&db) {
+    if !wal::exists(disk, &wal_dir())? || !disk.exists(&db)? {
         return Ok(());
     }
     let tree = open_read_only(disk, &db)?;

@@ -96,7 +96,7 @@ impl Disk for Watched {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.disk.list(dir)
     }
-    fn exists(&self, path: &Path) -> bool {
+    fn exists(&self, path: &Path) -> io::Result<bool> {
         self.disk.exists(path)
     }
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

@@ -176,7 +176,7 @@ fn stale_files(base: &World, tally: &mut Tally) -> anyhow::Result<()> {
         wal_dir().join("0.tmp"),
         wal_dir().join("1.tmp"),
     ] {
-        if !disk.exists(&path) {
+        if !disk.exists(&path)? {
             let file = disk.open(&path, Open::Create)?;
             file.write_at(b"half a file", 0)?;
         }

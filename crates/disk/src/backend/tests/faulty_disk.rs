@@ -24,7 +24,7 @@ impl Disk for Faulty<MemDisk> {
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.0.list(dir)
     }
-    fn exists(&self, path: &Path) -> bool {
+    fn exists(&self, path: &Path) -> io::Result<bool> {
         self.0.exists(path)
     }
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

@@ -52,7 +52,8 @@ fn i5230_i15068_a_tail_cut_at_every_byte() {
         let whole = ends.iter().filter(|e| **e <= cut).count() as u64 - 1;
         // The entry of the truncated batch may be complete even if its hard state is not.
         recovers(&disk, whole, whole + 1);
-        let kept = disk.exists(&dir().join("0000000000000000-0000000000000000.wal.broken"));
+        let kept =
+            disk.exists(&dir().join("0000000000000000-0000000000000000.wal.broken")).unwrap();
         assert!(kept || cut % 8 == 0, "{cut}: a copy of what was cut off is kept");
     }
 }
@@ -186,7 +187,7 @@ fn a_crash_at_every_call() {
         })();
         for seed in 0..6 {
             let after = disk.crash(Crash::Seed(seed));
-            if exists(&after, dir()) {
+            if exists(&after, dir()).unwrap() {
                 recovers(&after, synced, written);
             } else {
                 assert!(!created);

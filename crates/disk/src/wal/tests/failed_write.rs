@@ -111,6 +111,6 @@ fn a_directory_of_another_user_is_replaced_only_if_it_is_empty() {
         let created = Wal::create(Arc::new(disk.clone()), dir(), b"meta", SMALL);
         assert_eq!(created.is_ok(), is_replaced, "{kind}, empty: {is_empty}");
         assert_eq!(open(&disk.crash(Crash::LoseAll)).is_ok(), is_replaced);
-        assert_eq!(disk.exists(&foreign), !is_empty);
+        assert_eq!(disk.exists(&foreign).unwrap(), !is_empty);
     }
 }

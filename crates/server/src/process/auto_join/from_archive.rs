@@ -162,6 +162,7 @@ fn restore(
 fn quota_warning(join: &JoinState, restored: &Path) -> Option<String> {
     // A negative value disables the quota.
     let quota = u64::try_from(join.config.quota()).ok()?;
+    // Lossy: the size only decides about a warning.
     let size = Some(restored.metadata().ok()?.len()).filter(|size| *size >= quota)?;
     log_warn!(join.log, "the restored database exceeds the quota", "size" => size, "quota" => quota);
     Some(format!(

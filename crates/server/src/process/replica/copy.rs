@@ -67,9 +67,9 @@ impl Replica {
         // The WAL needs its room only after the comparison.
         let can_compare = self.on_disk(move |directory, _| {
             let previous = directory.previous();
-            previous.exists() && room::check_directory(&previous, bytes).is_ok()
+            previous.try_exists().map(|has| has && room::check_directory(&previous, bytes).is_ok())
         });
-        if can_compare.await {
+        if can_compare.await.map_err(|error| self.write_error(&error))? {
             return Ok(());
         }
         // A source that was absent may have been restored, which its position does not always show.

@@ -10,6 +10,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
+use etch_disk::fs::absent_as_none;
 use etch_gotext::os_error_text;
 use sha2::{Digest as _, Sha256};
 
@@ -37,21 +38,27 @@ const SECTOR_BYTES: u64 = 512;
 /// empty cluster.
 pub fn check_unused(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join("replica");
-    if path.join(LOCK).exists() && !data_dir.join("member").exists() {
+    if !has(data_dir, "member")? && has(&path, LOCK)? {
         bail!("{} is the directory of a replica: give --replica-of, or delete it", path.display());
     }
     Ok(())
 }
 
+/// Whether `dir` has an entry of this name.
+fn has(dir: &Path, name: &str) -> anyhow::Result<bool> {
+    dir.join(name).try_exists().map_err(|e| anyhow!("{}: {}", dir.display(), os_error_text(&e)))
+}
+
 impl Directory {
     pub fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let path = data_dir.join("replica");
-        let has_member = |dir: &Path| dir.join("member").exists() && !dir.join(LOCK).exists();
-        if let Some(dir) = [data_dir, &path].into_iter().find(|dir| has_member(dir)) {
-            bail!(
-                "--replica-of: {} has the data of a member; give the replica another --data-dir",
-                dir.display()
-            );
+        for dir in [data_dir, &path] {
+            if has(dir, "member")? && !has(dir, LOCK)? {
+                bail!(
+                    "--replica-of: {} has the data of a member; give the replica another --data-dir",
+                    dir.display()
+                );
+            }
         }
         let failed = |error| anyhow!("{}: {}", path.display(), os_error_text(&error));
         let lock = create(&path, LOCK).map_err(failed)?;
@@ -88,8 +95,9 @@ impl Directory {
     }
 
     /// Returns the cluster of the last complete copy, if it is known. etch 0.2 did not record it.
-    pub fn cluster(&self) -> Option<u64> {
-        u64::from_str_radix(fs::read_to_string(self.path.join(CLUSTER_ID)).ok()?.trim(), 16).ok()
+    pub fn cluster(&self) -> io::Result<Option<u64>> {
+        let text = absent_as_none(fs::read(self.path.join(CLUSTER_ID)))?.unwrap_or_default();
+        Ok(u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok())
     }
 
     /// Records the cluster of the copy that has just been downloaded.
@@ -137,6 +145,7 @@ impl Directory {
     pub fn kept_files(&self) -> Vec<String> {
         let former = FORMERLY_KEPT.iter().map(|name| self.path.join(name));
         let numbered = self.numbered().unwrap_or_default().into_iter().map(|(_, path)| path);
+        // Lossy: the list is only reported.
         let paths = former.filter(|path| path.exists()).chain(numbered);
         paths.map(|path| path.display().to_string()).collect()
     }

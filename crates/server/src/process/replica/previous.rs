@@ -47,7 +47,10 @@ pub(super) fn set_aside(directory: &Directory, log: &Logger) -> io::Result<()> {
 /// Prepares the previous database for a restore, and returns its revision. Returns `None` if there
 /// is no previous database. An ordinary restart skips this step, which reads the whole file.
 pub(super) fn offer(directory: &Directory, log: &Logger) -> Option<i64> {
-    let path = Some(directory.previous()).filter(|path| path.exists())?.display().to_string();
+    if matches!(directory.previous().try_exists(), Ok(false)) {
+        return None;
+    }
+    let path = directory.previous().display().to_string();
     let revision = revision(directory);
     match directory.make_snapshot() {
         Ok(()) => {
@@ -68,7 +71,7 @@ pub(super) fn delete_or_keep(
     evidence: Evidence,
     log: &Logger,
 ) -> io::Result<()> {
-    let is_same_cluster = directory.cluster().is_none_or(|ours| ours == cluster);
+    let is_same_cluster = directory.cluster()?.is_none_or(|ours| ours == cluster);
     let history = match is_same_cluster {
         true => compare(directory, evidence).unwrap_or(History::Different),
         false => History::Different,

@@ -224,7 +224,7 @@ impl Machine for Simulated {
         }
         self.agent(|agent| agent.dialed.clear());
         let marked = self.sim.with(|w| w.directory().marked(&w.members[host].disk));
-        let damage = match marked {
+        let damage = match marked.map_err(|error| Ended::Failed(error.to_string()))? {
             Some(why) => why,
             None => match self.on_disk("starts", |w| w.start_member(host, start)).await {
                 Ok(()) => {
