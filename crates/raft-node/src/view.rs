@@ -46,6 +46,7 @@ pub struct View {
     sole_leader: AtomicBool,
     sole_voter: AtomicBool,
     stalled: AtomicBool,
+    disk_hangs: AtomicBool,
     learner: AtomicBool,
     observer: AtomicBool,
     only_recent_etch: AtomicBool,
@@ -150,6 +151,18 @@ impl View {
 
     pub(crate) fn set_stalled(&self, value: bool) {
         self.stalled.store(value, Ordering::Release);
+    }
+
+    /// True while a write to the WAL has been running for longer than the request timeout.
+    pub fn disk_hangs(&self) -> bool {
+        self.disk_hangs.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn publish_disk_hangs(&self, value: bool) {
+        // Called in every turn. An unconditional store would take the cache line from the readers.
+        if self.disk_hangs() != value {
+            self.disk_hangs.store(value, Ordering::Relaxed);
+        }
     }
 
     /// True while this member receives the log and has no vote.

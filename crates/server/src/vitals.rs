@@ -58,6 +58,7 @@ impl VitalsInputs {
             lost_trust: acceptors().find_map(|tls| tls.lost_trust()),
             certificate,
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
+            disk_hangs: member.view.disk_hangs(),
             is_stopping: member.lifecycle.progress().is_ending(),
         }
     }

@@ -25,6 +25,11 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
         }
         let checks = view.survey.status(url).and_then(|status| status.checks.as_ref());
         let Some(vitals) = checks.and_then(|checks| checks.vitals.as_ref()) else { continue };
+        if vitals.disk_hangs {
+            let finding =
+                out.problem("a write to the log has taken longer than the request timeout");
+            finding.about(&name).advise("Check the disk of the member.");
+        }
         if vitals.is_stopping {
             let finding = out.problem("the member is stopping");
             finding.about(&name).advise("Stop no other member until this member is back.");

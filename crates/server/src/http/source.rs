@@ -53,6 +53,10 @@ impl pages::Member for Arc<Member> {
     }
 
     async fn linearizable_read(&self) -> Result<(), CheckError> {
+        // A sole leader answers reads without its disk. etcd's read would time out.
+        if self.view.disk_hangs() {
+            return Err(CheckError::TimedOut);
+        }
         self.linearize().await.map_err(CheckError::NoReadIndex)?;
         self.serializable_read()
     }

@@ -115,6 +115,10 @@ fn calls_time_out_while_the_disk_of_a_sole_voter_hangs() {
         world.put("key", step);
         world.now_ms += 100;
         world.turn();
+        // The request timeout is 7 s. Until then the disk is only slow.
+        if !(65..75).contains(&step) {
+            assert_eq!(world.node.view().disk_hangs(), step > 70, "step {step}");
+        }
     }
     assert!(world.answers.len() >= 130, "{} answers", world.answers.len());
     assert!(world.answers.iter().all(|(_, answer)| *answer == Err(Error::Timeout)));

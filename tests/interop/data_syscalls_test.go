@@ -1,0 +1,68 @@
+package interop
+
+// System calls that hang or fail in one particular way. strace injects the faults.
+
+import (
+	"net/http"
+	"os"
+	"os/exec"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+// injectInto attaches strace with these options to a running server. The result detaches it.
+func injectInto(t testing.TB, s *Server, options ...string) (detach func()) {
+	t.Helper()
+	log := &Log{waits: map[string]chan struct{}{}}
+	tracer := exec.Command(installed(t, "strace"), append(options, "-f", "-o", os.DevNull, "-p", strconv.Itoa(s.cmd.Process.Pid))...)
+	tracer.Stderr = log
+	fine(t, tracer.Start())
+	detach = sync.OnceFunc(func() {
+		fine(t, tracer.Process.Kill())
+		_ = tracer.Wait()
+	})
+	t.Cleanup(detach)
+	until(t, "strace has attached", holds(func() bool { return strings.Contains(log.String(), "attached") }))
+	return detach
+}
+
+// failing returns a command prefix under which these calls fail on one path. The program stays the child process.
+func failing(t testing.TB, path, calls, how string) []string {
+	return []string{installed(t, "strace"), "-D", "-f", "-qq", "-o", os.DevNull, "-P", path, "-e", "trace=" + calls, "-e", "inject=" + calls + ":" + how}
+}
+
+// statusOf returns the HTTP status of a page of the client port.
+func statusOf(t testing.TB, s *Server, path string) int {
+	t.Helper()
+	status, _ := httpGet(t, "http://"+s.own()+path)
+	return status
+}
+
+// TestHungDiskOfSingleServer: the probes for readiness fail while a sync hangs, and the probes for liveness pass.
+func TestHungDiskOfSingleServer(t *testing.T) {
+	onBoth(t, func(t *testing.T, program string) {
+		s := runCluster(t, []string{program}).members[0]
+		client := newClient(t, s)
+		detach := injectInto(t, s, "-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=300s")
+		if putWithin(client, time.Second, "a", "1") == nil {
+			t.Fatal("the sync does not hang")
+		}
+		for _, page := range []string{"/health", "/readyz"} {
+			until(t, page+" fails", holds(func() bool { return statusOf(t, s, page) == http.StatusServiceUnavailable }))
+		}
+		for _, page := range []string{"/livez", "/health?serializable=true"} {
+			if status := statusOf(t, s, page); status != http.StatusOK {
+				t.Errorf("%s: %d", page, status)
+			}
+		}
+		if program == "etch" {
+			runWithInput(t, s, "ctl get a", "", 0, "")
+			runWithInput(t, s, "ctl cluster status "+s.peer(), "", 1, "a write to the log has taken longer than the request timeout")
+		}
+		detach()
+		until(t, "/readyz passes", holds(func() bool { return statusOf(t, s, "/readyz") == http.StatusOK }))
+	})
+}
