@@ -67,7 +67,10 @@ pub async fn monitor(member: Arc<Member>, config: Config) {
         let is_relieved = !known.is_empty() && hand_over(&member, &config).await;
         member.refusal.is_needed.store(!known.is_empty() && !is_relieved, Ordering::Release);
         set_refusal(&member, is_relieved || is_stalled);
-        let pages = || member.backend.damage().iter().filter(|damage| damage.row.is_none()).count();
+        // Looking for the keys of an unreadable page would read it through the mapping, which ends
+        // the process if the sector is really bad.
+        let is_destroyed = |damage: &&Damage| damage.row.is_none() && !damage.is_unreadable;
+        let pages = || member.backend.damage().iter().filter(is_destroyed).count();
         if !known.is_empty() && !is_relieved && pages() > named_pages {
             log_keys(&member).await;
             named_pages = pages();

@@ -51,7 +51,7 @@ pub fn check_pages(snapshot: &Snapshot, checked: &Checked) -> io::Result<()> {
     } else {
         return Ok(());
     };
-    Err(Damage { page, why: why.into(), row: None }.into())
+    Err(Damage { page, why: why.into(), row: None, is_unreadable: false }.into())
 }
 
 /// If the root page of the bucket `key` was reused for one of its leaves, the history begins too late, or

@@ -155,7 +155,7 @@ impl Bolt {
     }
 
     /// The damage that reads, commits and scrubs have found in the file, up to a limit. An item is
-    /// removed when its row is deleted or the file is replaced.
+    /// removed when its row is deleted, a scrub can read its page again, or the file is replaced.
     pub fn damage(&self) -> Vec<Damage> {
         self.root().shared.findings.list()
     }

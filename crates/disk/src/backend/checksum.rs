@@ -126,11 +126,21 @@ fn wrong_value(page: u64, entry: Entry<'_>) -> Damage {
     let Some((main @ [0, ..], [b'_', _, _, _, _, _, _, _, _, ..])) =
         entry.key.split_first_chunk::<8>()
     else {
-        return Damage { page, why: "the checksum of a value is wrong".into(), row: None };
+        return Damage {
+            page,
+            why: "the checksum of a value is wrong".into(),
+            row: None,
+            is_unreadable: false,
+        };
     };
     let why = format!("the checksum of a value of revision {} is wrong", u64::from_be_bytes(*main));
     let name = entry.value[name_in(entry.value)].to_vec();
-    Damage { page, why, row: Some(DamagedRow { key: entry.key.to_vec(), name }) }
+    Damage {
+        page,
+        why,
+        row: Some(DamagedRow { key: entry.key.to_vec(), name }),
+        is_unreadable: false,
+    }
 }
 
 /// Returns the byte range of the user key, the first protobuf field of an encoded `KeyValue`.

@@ -18,6 +18,8 @@ pub struct Damage {
     pub why: String,
     /// Set if only the value of a revision is damaged, and the structure of its node is intact.
     pub row: Option<DamagedRow>,
+    /// Whether a scrub could not read the node from the disk. Its content may be intact.
+    pub is_unreadable: bool,
 }
 
 /// The intact part of a row of the bucket `key` whose value is damaged.
@@ -132,7 +134,11 @@ impl Findings {
     pub fn add(&self, damage: Damage) {
         let mut listeners = Vec::new();
         self.change(|Found { list, signal }| {
-            if list.iter().any(|known| known.is_same(&damage)) {
+            if let Some(known) = list.iter_mut().find(|known| known.is_same(&damage)) {
+                // Wrong content outweighs an error of the disk, which may pass.
+                if known.is_unreadable && !damage.is_unreadable {
+                    *known = damage;
+                }
                 return;
             }
             // Structural damage is more serious than a damaged value, so record it even if the list
@@ -150,6 +156,11 @@ impl Findings {
     pub fn forget(&self, is_deleted: impl Fn(&[u8]) -> bool) {
         let stays = |damage: &Damage| !damage.row.as_ref().is_some_and(|row| is_deleted(&row.key));
         self.change(|found| found.list.retain(stays));
+    }
+
+    /// Forgets that these pages were unreadable.
+    pub fn forget_unreadable(&self, is_readable: impl Fn(u64) -> bool) {
+        self.change(|found| found.list.retain(|d| !(d.is_unreadable && is_readable(d.page))));
     }
 
     fn change(&self, change: impl FnOnce(&mut Found)) {

@@ -31,7 +31,7 @@ pub(super) const IS_BUCKET: u32 = 1;
 /// The error of a damaged page.
 #[cold]
 pub(super) fn damaged(page: u64, why: &str) -> io::Error {
-    Damage { page, why: why.into(), row: None }.into()
+    Damage { page, why: why.into(), row: None, is_unreadable: false }.into()
 }
 
 pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {

@@ -8,6 +8,10 @@ use super::damage::Damage;
 use super::page::{Page, damaged, overflow_of};
 use super::snapshot::Root;
 
+/// The errors of a read from a bad sector. With `O_DIRECT`, Linux returns the error of the block
+/// layer: `ENODATA` for a medium error, and `EILSEQ` for a failed integrity check.
+const BAD_SECTOR: [i32; 3] = [libc::EIO, libc::ENODATA, libc::EILSEQ];
+
 /// The position of a scrub pass. It pins no snapshot between steps. A node that a commit moves into
 /// the already scrubbed part is verified by that commit.
 pub struct Scrub {
@@ -37,9 +41,15 @@ impl Bolt {
             scrub.next
         });
         let end = if scrub.has_wrapped { first.min(high) } else { high };
+        let from = scrub.next.min(end);
         let start = root.census.heads.next_set(scrub.next).unwrap_or(end);
         scrub.next = end.min(start.saturating_add((bytes / root.meta.page_size).max(1) as u64));
-        check_nodes(&root, start..scrub.next)?;
+        let unreadable = check_nodes(&root, start..scrub.next)?;
+        // The step also settles the pages that no longer hold a node: the free pages that it has
+        // skipped, and those past the end.
+        let settled = from..if scrub.next == high { u64::MAX } else { scrub.next };
+        let is_readable = |page| settled.contains(&page) && !unreadable.contains(&page);
+        root.shared.findings.forget_unreadable(is_readable);
         let is_complete = scrub.next == end && scrub.has_wrapped;
         if is_complete {
             *scrub = Scrub::new(scrub.seed);
@@ -50,10 +60,11 @@ impl Bolt {
     }
 }
 
-/// Checks the nodes that begin in these pages.
-fn check_nodes(root: &Root, pages: Range<u64>) -> io::Result<()> {
+/// Checks the nodes that begin in these pages. Returns those that the disk cannot read.
+fn check_nodes(root: &Root, pages: Range<u64>) -> io::Result<Vec<u64>> {
+    let mut unreadable = Vec::new();
     if pages.is_empty() {
-        return Ok(());
+        return Ok(unreadable);
     }
     // If the bulk read fails, each node is read separately, because the bad sector may be in a free
     // page.
@@ -61,11 +72,16 @@ fn check_nodes(root: &Root, pages: Range<u64>) -> io::Result<()> {
     for id in root.census.heads.within(pages.clone()) {
         let bytes = window.get((id - pages.start) as usize * root.meta.page_size..);
         match root.shared.findings.note(check_node(root, id, bytes.unwrap_or_default())) {
+            Err(error) if error.raw_os_error().is_some_and(|code| BAD_SECTOR.contains(&code)) => {
+                let why = format!("the disk cannot read it: {error}");
+                root.shared.findings.add(Damage { page: id, why, row: None, is_unreadable: true });
+                unreadable.push(id);
+            }
             Err(error) if Damage::of(&error).is_none() => return Err(error),
             _ => {}
         }
     }
-    Ok(())
+    Ok(unreadable)
 }
 
 /// Verifies node `id`. `bytes` is the data already read from its start, and any missing part is
@@ -92,9 +108,6 @@ fn read(root: &Root, pages: Range<u64>) -> io::Result<Vec<u8>> {
         root.shared.file.upgrade().ok_or_else(|| io::Error::other("the file was replaced"))?;
     match file.read_uncached(pages.start * size as u64, len) {
         Ok(bytes) if bytes.len() < len => Err(damaged(pages.start, "beyond the end of the file")),
-        Err(error) if error.raw_os_error() == Some(libc::EIO) => {
-            Err(damaged(pages.start, &format!("the disk cannot read it: {error}")))
-        }
         result => result,
     }
 }

@@ -25,14 +25,14 @@ pub(super) fn corrupt(revision: Revision, what: &str) -> io::Error {
     let Revision { main, sub } = revision;
     let why = format!("the stored version of revision {main}_{sub} {what}");
     let row = DamagedRow { key: revision.encode().to_vec(), name: Vec::new() };
-    Damage { page: 0, why, row: Some(row) }.into()
+    Damage { page: 0, why, row: Some(row), is_unreadable: false }.into()
 }
 
 /// The revision that a key of the bucket `key` names, and whether it is that of a tombstone.
 pub(super) fn revision_of(key: &[u8]) -> io::Result<(Revision, bool)> {
     Revision::decode(key).ok_or_else(|| {
         let why = format!("{key:02x?} in the bucket `key` is not a revision");
-        Damage { page: 0, why, row: None }.into()
+        Damage { page: 0, why, row: None, is_unreadable: false }.into()
     })
 }
 

@@ -1,15 +1,20 @@
 //! Tests with failing reads, which [`MemDisk`] does not simulate.
 
 use std::io;
+use std::sync::atomic::{AtomicI32, Ordering};
 
 use super::*;
 use crate::backend::{DatabaseReader, Scrub};
 use crate::fs::{File, Mapping};
 
+const FLIPPED: i32 = -1;
+
 #[derive(Clone, Copy)]
 enum ReadFault {
     /// A read that includes the start of this page fails with this error number.
     Page(u64, i32),
+    /// Like `Page`, while the variable has an error number. With `FLIPPED`, the page reads wrong.
+    Changing(u64, &'static AtomicI32),
     /// Each file seems empty.
     EndOfFile,
 }
@@ -51,7 +56,16 @@ impl File for Faulty<Arc<dyn File>> {
             ReadFault::Page(id, errno) if bytes.contains(&(id * 4096)) => {
                 Err(io::Error::from_raw_os_error(errno))
             }
-            ReadFault::Page(..) => self.0.read_at(buf, offset),
+            ReadFault::Changing(id, errno) if bytes.contains(&(id * 4096)) => {
+                let read = self.0.read_at(buf, offset);
+                match errno.load(Ordering::Relaxed) {
+                    0 => {}
+                    FLIPPED => buf[(id * 4096 - offset) as usize] ^= 1,
+                    errno => return Err(io::Error::from_raw_os_error(errno)),
+                }
+                read
+            }
+            ReadFault::Page(..) | ReadFault::Changing(..) => self.0.read_at(buf, offset),
             ReadFault::EndOfFile => Ok(0),
         }
     }
@@ -90,10 +104,14 @@ fn a_scrub_reports_damage_only_for_a_bad_sector_in_a_used_page() {
     // The commit has freed page 3, the first root.
     let used: Vec<_> = open(&disk).root().census.heads.within(0..5).collect();
     assert_eq!(used, [2, 4]);
-    let eio = io::Error::from_raw_os_error(libc::EIO);
+    let found = |errno| {
+        vec![format!("db page 4: the disk cannot read it: {}", io::Error::from_raw_os_error(errno))]
+    };
     for (page, errno, error, damage) in [
         (3, libc::EIO, None, vec![]),
-        (4, libc::EIO, None, vec![format!("db page 4: the disk cannot read it: {eio}")]),
+        (4, libc::EIO, None, found(libc::EIO)),
+        (4, libc::ENODATA, None, found(libc::ENODATA)),
+        (4, libc::EILSEQ, None, found(libc::EILSEQ)),
         (4, libc::ENOMEM, Some(libc::ENOMEM), vec![]),
     ] {
         let faulty = Faulty(disk.clone(), ReadFault::Page(page, errno));
@@ -102,6 +120,43 @@ fn a_scrub_reports_damage_only_for_a_bad_sector_in_a_used_page() {
         assert_eq!(result.err().map(|e| e.raw_os_error().unwrap()), error, "page {page}");
         assert_eq!(bolt.damage().iter().map(ToString::to_string).collect::<Vec<_>>(), damage);
     }
+}
+
+#[test]
+fn a_page_is_unreadable_until_a_later_pass_verifies_it_but_wrong_content_stays_damage() {
+    static ERRNO: AtomicI32 = AtomicI32::new(0);
+    let faulty = Faulty(MemDisk::new(), ReadFault::Changing(3, &ERRNO));
+    let bolt = Bolt::open(Arc::new(faulty), db(), OPTIONS).unwrap();
+    let mut scrub = Scrub::new(0);
+    let mut pass = |errno| {
+        ERRNO.store(errno, Ordering::Relaxed);
+        while !bolt.scrub(&mut scrub, 4096).unwrap_or(false) {}
+        assert_eq!(bolt.is_damaged(), !bolt.damage().is_empty());
+        bolt.damage().iter().map(|damage| (damage.page, damage.is_unreadable)).collect::<Vec<_>>()
+    };
+    assert_eq!(pass(libc::ENODATA), [(3, true)]);
+    assert_eq!(pass(libc::ENOMEM), [(3, true)], "this pass has not verified the page");
+    assert_eq!(pass(0), []);
+    assert_eq!(pass(libc::EIO), [(3, true)]);
+    for errno in [FLIPPED, libc::EIO, 0] {
+        assert_eq!(pass(errno), [(3, false)], "{errno}");
+    }
+}
+
+#[test]
+fn an_unreadable_page_is_forgotten_once_it_is_free() {
+    let faulty = Faulty(MemDisk::new(), ReadFault::Page(3, libc::EIO));
+    let bolt = Bolt::open(Arc::new(faulty), db(), OPTIONS).unwrap();
+    let finds_damage = || {
+        let mut scrub = Scrub::new(0);
+        while !bolt.scrub(&mut scrub, 4096).unwrap() {}
+        bolt.is_damaged()
+    };
+    assert!(finds_damage());
+    let mut batch = Batch::new();
+    batch.put(Bucket::Key, &b"a"[..], Bytes::from_static(b"1"));
+    bolt.commit(&mut batch).unwrap();
+    assert!(!finds_damage());
 }
 
 #[test]
