@@ -6,9 +6,11 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -64,5 +66,18 @@ func TestHungDiskOfSingleServer(t *testing.T) {
 		}
 		detach()
 		until(t, "/readyz passes", holds(func() bool { return statusOf(t, s, "/readyz") == http.StatusOK }))
+	})
+}
+
+// TestParentThatCannotBeSynced: the data directory is a mount point in a read-only image, such as squashfs.
+func TestParentThatCannotBeSynced(t *testing.T) {
+	onBoth(t, func(t *testing.T, program string) {
+		s := newServer(t, program)
+		fine(t, os.Mkdir(s.Dir, 0o700))
+		for _, errno := range []string{"EINVAL", "EROFS"} {
+			s.Wrapper = failing(t, filepath.Dir(s.Dir), "fsync,fdatasync", "error="+errno)
+			s.Start(t)
+			s.Stop(t, syscall.SIGTERM)
+		}
 	})
 }

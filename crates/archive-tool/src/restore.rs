@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use etch_archive::{Restored, format_time};
 use etch_cli::{Failure, Matches, print_line};
+use etch_disk::fs::sync_dir_above;
 use etch_gotext as go;
 
 use crate::tool::{Tool, fail, now_ms, workspace_in};
@@ -29,12 +30,22 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let (_temporary, at) = workspace_in(dir.into())?;
     let raise_at_ms = (!matches.is_on("keep-revision")).then(now_ms);
     let restored = tool.archive.restore(&target, raise_at_ms, &at, &mut tool.meter());
-    let Restored { mark, raised } = restored.map_err(|error| tool.failed(error))?;
+    let restored = restored.map_err(|error| tool.failed(error))?;
     File::open(&at.path).and_then(|file| file.sync_all()).map_err(failed)?;
     check_new()?;
-    fs::rename(&at.path, &output).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)?;
-    let file = given.display();
-    let timeline = target.timeline.number;
+    fs::rename(&at.path, &output).map_err(failed)?;
+    let synced = sync_dir_above(at.disk.as_ref(), dir).map_err(failed);
+    let done = synced.and_then(|()| report(given, target.timeline.number, restored));
+    // The file would block the next attempt. A silent failure only means that the reader of the
+    // report has left, as `head` does.
+    if done.as_ref().is_err_and(|failure| !failure.text.is_empty()) {
+        let _ = fs::remove_file(&output);
+    }
+    done
+}
+
+fn report(file: &Path, timeline: u32, Restored { mark, raised }: Restored) -> Result<(), Failure> {
+    let file = file.display();
     let time = format_time(mark.time_ms);
     print_line(&format!(
         "{file} has revision {} of timeline {timeline}, written by {time}.",

@@ -148,12 +148,17 @@ pub fn absent_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Like [`Disk::sync_dir`], but ignores `PermissionDenied`. The parent of the data directory often
-/// belongs to another user, and a process without read permission can work below it but cannot sync
-/// it.
+/// Like [`Disk::sync_dir`], but skips a directory that cannot be synced at all. The parent of the
+/// data directory often belongs to another user, and a process without read permission can work
+/// below it but cannot sync it. The parent of a mount point may be in a read-only image, for which
+/// `fsync` returns `EINVAL` or `EROFS`.
 pub fn sync_dir_above(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+
     match disk.sync_dir(dir) {
-        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        Err(e) if matches!(e.kind(), PermissionDenied | InvalidInput | ReadOnlyFilesystem) => {
+            Ok(())
+        }
         done => done,
     }
 }
