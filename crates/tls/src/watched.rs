@@ -48,7 +48,8 @@ struct State<T> {
     stamps: Vec<Option<Stamp>>,
     texts: Vec<Vec<u8>>,
     /// Whether all files were old enough at the last read that another write would change their
-    /// timestamps. If not, the contents are compared on the next access.
+    /// timestamps. If not, or if the read failed, the contents are compared on the next
+    /// access.
     settled: bool,
     /// Whether the last attempt to read and load the files failed.
     has_failed: bool,
@@ -110,7 +111,11 @@ impl<T> Watched<T> {
         let texts = match read {
             Ok(texts) if texts == state.texts => return None,
             Ok(texts) => texts,
-            Err(why) => return (!seen).then_some(Event::Kept(why.to_string())),
+            Err(why) => {
+                // The error may pass without any change of the files.
+                state.settled = false;
+                return (!seen).then_some(Event::Kept(why.to_string()));
+            }
         };
         match load(&Texts { paths: &self.paths, texts: &texts }, &state.value) {
             Ok(value) => {
@@ -135,4 +140,27 @@ fn settled(stamps: &[Option<Stamp>]) -> bool {
 
 fn read_all(paths: &[String]) -> anyhow::Result<Vec<Vec<u8>>> {
     paths.iter().map(|path| files::read(path)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_read_again_after_an_error() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let path = file.path().display().to_string();
+        let load = |texts: &Texts<'_>| Ok(texts.of(&path).text.to_vec());
+        let watched = Watched::new(&[&path], load).expect("it can be read");
+        fs::remove_file(&path).expect("it exists");
+        assert!(matches!(watched.current(|texts, _| load(texts)).1, Some(Event::Kept(_))));
+
+        // As if only the read had failed: the stamps are already those of the renewed file.
+        fs::write(&path, "renewed").expect("a file");
+        watched.state.lock().expect("no panic").stamps = vec![Stamp::of(&path)];
+        assert_eq!(*watched.current(|texts, _| load(texts)).0, b"renewed");
+        assert!(!watched.has_failed());
+    }
 }
