@@ -3,6 +3,8 @@ package interop
 // System calls that hang or fail in one particular way. strace injects the faults.
 
 import (
+	"bytes"
+	"io"
 	"net/http"
 	"os"
 	"os/exec"
@@ -80,4 +82,45 @@ func TestParentThatCannotBeSynced(t *testing.T) {
 			s.Stop(t, syscall.SIGTERM)
 		}
 	})
+}
+
+// TestNonBlockingPipes: a tool waits for a slow reader and for a slow writer. strace shows that it has met a pipe that
+// is not ready, by the EAGAIN in its trace.
+func TestNonBlockingPipes(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	value := strings.Repeat("v", 300_000)
+	// run starts a command with one end of a new pipe, and returns the other end once a call has failed.
+	run := func(line, call string, isInput bool) (*exec.Cmd, *os.File) {
+		var ends [2]int
+		fine(t, syscall.Pipe2(ends[:], syscall.O_NONBLOCK|syscall.O_CLOEXEC))
+		// A file that os.NewFile has made keeps its mode when a child process gets it.
+		theirs, ours := os.NewFile(uintptr(ends[0]), "read end"), os.NewFile(uintptr(ends[1]), "write end")
+		cmd, trace := fileCommand(t, s, line), &Log{waits: map[string]chan struct{}{}}
+		if isInput {
+			cmd.Stdin = theirs
+		} else {
+			theirs, ours = ours, theirs
+			cmd.Stdout = theirs
+		}
+		strace := installed(t, "strace")
+		cmd.Args = append([]string{strace, "-f", "-qq", "-Z", "-e", "trace=read,write", cmd.Path}, cmd.Args[1:]...)
+		cmd.Path, cmd.Stderr = strace, trace
+		fine(t, cmd.Start())
+		fine(t, theirs.Close())
+		t.Cleanup(func() { ours.Close() })
+		until(t, "the pipe is not ready", holds(func() bool { return strings.Contains(trace.String(), call) }))
+		return cmd, ours
+	}
+
+	put, input := run("ctl put large", "read(0,", true)
+	ok[int](t)(input.WriteString(value))
+	fine(t, input.Close())
+	fine(t, put.Wait())
+
+	get, output := run("ctl get large --print-value-only", "write(1,", false)
+	if got := ok[[]byte](t)(io.ReadAll(output)); !bytes.Equal(got, []byte(value+"\n")) {
+		t.Errorf("%d bytes", len(got))
+	}
+	fine(t, get.Wait())
 }

@@ -3,6 +3,10 @@
 
 #![forbid(unsafe_code)]
 
+// In place of the standard macros, which panic if a non-blocking pipe is full.
+#[macro_use(eprintln)]
+extern crate etch_cli;
+
 mod delete;
 mod diff;
 mod keys;
@@ -26,8 +30,8 @@ pub fn run(words: &[String]) -> u8 {
         .iter()
         .map(|word| if is_moment(word) { format!(" {word}") } else { word.clone() })
         .collect();
-    let mut out = std::io::stdout();
-    let mut err = std::io::stderr();
+    let mut out = etch_cli::stdio::stdout();
+    let mut err = etch_cli::stdio::stderr();
     etch_cli::run(program(), &words, &mut Streams { out: &mut out, err: &mut err })
 }
 

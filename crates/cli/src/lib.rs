@@ -19,6 +19,7 @@ mod parse;
 pub mod progress;
 mod run;
 pub mod signals;
+pub mod stdio;
 mod streams;
 mod suggest;
 pub mod table;

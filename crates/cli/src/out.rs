@@ -1,7 +1,7 @@
 //! Writes the output of commands to standard output. Help and errors go to the `Streams` that are
 //! passed to `run` instead.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 
 use crate::command::Failure;
@@ -17,8 +17,7 @@ const PIPE_CLOSED: u8 = 141;
 /// A broken pipe gives a silent failure with status 141. Any other write error gives a failure with
 /// a message.
 pub fn print(bytes: &[u8]) -> Result<(), Failure> {
-    let mut out = io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+    crate::stdio::write_out(bytes).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::silent(PIPE_CLOSED),
         _ => Failure::new(1, go::io_error("write", Path::new("/dev/stdout"), &error)),
     })

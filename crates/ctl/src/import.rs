@@ -116,7 +116,7 @@ fn open(path: &str) -> io::Result<File> {
             return Ok(file);
         }
         Some(pipe) => Box::new(pipe),
-        None => Box::new(io::stdin()),
+        None => Box::new(etch_cli::stdio::stdin()),
     };
     let copy =
         tempfile::tempfile().and_then(|mut copy| io::copy(&mut pipe, &mut copy).map(|_| copy));

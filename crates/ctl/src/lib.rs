@@ -6,6 +6,10 @@
 
 #![forbid(unsafe_code)]
 
+// In place of the standard macros, which panic if a non-blocking pipe is full.
+#[macro_use(eprint, eprintln)]
+extern crate etch_cli;
+
 mod alarm;
 mod auth;
 pub mod backup;
@@ -87,8 +91,8 @@ mod exit {
 /// name.
 pub fn run(program: Program, words: impl IntoIterator<Item = OsString>) -> u8 {
     let words: Vec<String> = words.into_iter().map(words::from_os).collect();
-    let mut out = std::io::stdout();
-    let mut err = std::io::stderr();
+    let mut out = etch_cli::stdio::stdout();
+    let mut err = etch_cli::stdio::stderr();
     etch_cli::run(program, &words, &mut Streams { out: &mut out, err: &mut err })
 }
 

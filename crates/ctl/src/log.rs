@@ -21,7 +21,7 @@ pub fn line(level: &str, message: &str, fields: &[(&str, &str)]) {
     }
     text.push_str("}\n");
     // A failure to write to standard error cannot be reported.
-    let _ = std::io::stderr().write_all(text.as_bytes());
+    let _ = etch_cli::stdio::stderr().write_all(text.as_bytes());
 }
 
 /// Formats a Unix time as in `2006-01-02T15:04:05.000000Z`. Times after the year 9999 are clamped.

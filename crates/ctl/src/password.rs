@@ -1,8 +1,9 @@
 //! Prompts for a password.
 
-use std::io::{Read as _, Write as _, stdin, stdout};
+use std::io::Read as _;
 
-use etch_cli::Failure;
+use etch_cli::stdio::stdin;
+use etch_cli::{Failure, print};
 
 use crate::exit;
 use crate::terminal::{Input, Silence};
@@ -10,11 +11,10 @@ use crate::terminal::{Input, Silence};
 /// Prints `prompt` and reads a password, with the terminal's echo turned off.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
     let silence = Silence::begin(Input::Lines);
-    print!("{prompt}");
     // The password can be entered even if the prompt is not shown.
-    let _ = stdout().flush();
+    let _ = print(prompt.as_bytes());
     let mut line = Vec::new();
-    for byte in stdin().lock().bytes() {
+    for byte in stdin().bytes() {
         match byte.map_err(|e| Failure::new(exit::ERROR, e.to_string()))? {
             b'\n' => break,
             key if silence.as_ref().is_some_and(|s| s.interrupts().contains(&key)) => {
@@ -24,7 +24,7 @@ pub fn ask(prompt: &str) -> Result<String, Failure> {
         }
     }
     drop(silence);
-    println!();
+    let _ = print(b"\n");
     secret(line)
 }
 

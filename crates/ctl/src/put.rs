@@ -99,7 +99,7 @@ pub fn lease_id(text: &str) -> Result<i64, Failure> {
 /// Reads all of standard input. Returns `None` if the input is empty or cannot be read.
 fn from_stdin() -> Option<Bytes> {
     let mut value = Vec::new();
-    std::io::stdin().read_to_end(&mut value).ok()?;
+    etch_cli::stdio::stdin().read_to_end(&mut value).ok()?;
     (!value.is_empty()).then(|| value.into())
 }
 

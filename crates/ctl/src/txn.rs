@@ -51,7 +51,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("txn command does not accept argument"));
     }
     let ctl = Ctl::new(matches)?;
-    let mut input = Input { from: stdin().lock(), has_ended: false };
+    let mut input = Input { from: etch_cli::stdio::stdin(), has_ended: false };
     let interactive = matches.is_on("interactive");
     let prompt = |text: &str, has_ended: bool| match interactive && !has_ended {
         true => print(text.as_bytes()),

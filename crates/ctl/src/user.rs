@@ -152,7 +152,7 @@ fn new_password(matches: &Matches, name: &str) -> Result<String, Failure> {
     if !matches.is_on("interactive") {
         let mut line = String::new();
         // Empty or unreadable input gives an empty password.
-        let _ = std::io::stdin().lock().read_line(&mut line);
+        let _ = etch_cli::stdio::stdin().read_line(&mut line);
         if line.split_whitespace().count() > 1 {
             eprintln!(
                 "Warning: with --interactive=false, only the first word of the input becomes the password."

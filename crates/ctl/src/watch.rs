@@ -1,7 +1,5 @@
 //! `watch`: prints the events of keys, and optionally runs a command for each event.
 
-use std::io::stdin;
-
 use anyhow::{anyhow, bail};
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Code, Error, Watch, WatchStream, pb};
@@ -252,7 +250,7 @@ async fn interactive(ctl: &Ctl, given: &EnvRange) -> Result<(), Failure> {
     // A blocking read of stdin cannot be canceled, so this thread is left running until the process
     // exits.
     std::thread::spawn(move || {
-        let mut input = stdin().lock();
+        let mut input = etch_cli::stdio::stdin();
         loop {
             let line = line::next(&mut input);
             let is_last = !matches!(line, Ok(Some(_)));

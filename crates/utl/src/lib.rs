@@ -6,6 +6,10 @@
 
 #![forbid(unsafe_code)]
 
+// In place of the standard macros, which panic if a non-blocking pipe is full.
+#[macro_use(eprint, eprintln)]
+extern crate etch_cli;
+
 mod bump_amount;
 mod defrag;
 mod doctor;
@@ -96,8 +100,8 @@ pub fn program(name: &'static str) -> Program {
 /// Runs the program and returns the exit status. `words` are the arguments, without the program
 /// name.
 pub fn run(name: &'static str, words: &[String]) -> u8 {
-    let mut out = std::io::stdout();
-    let mut err = std::io::stderr();
+    let mut out = etch_cli::stdio::stdout();
+    let mut err = etch_cli::stdio::stderr();
     etch_cli::run(program(name), words, &mut Streams { out: &mut out, err: &mut err })
 }
 

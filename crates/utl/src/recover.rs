@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use etch_cli::{Args, Command, Failure, Flag, Matches};
+use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::fs::Open;
 use etch_disk::wal;
 use etch_gotext as go;
@@ -60,8 +60,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     wal.close().map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
     keep_owner(&wal_dir)
         .map_err(|why| Failure::new(exit::ERROR, go::io_error("chown", &wal_dir, &why)))?;
-    forced.inspect(|forced| print(identity, forced));
-    Ok(())
+    forced.map_or(Ok(()), |forced| print(identity, &forced))
 }
 
 /// Changes the owner of root-owned WAL files to the directory's owner. Recovery may have created a
@@ -78,16 +77,18 @@ fn keep_owner(wal_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn print(Identity { member, cluster }: Identity, forced: &Forced) {
+fn print(Identity { member, cluster }: Identity, forced: &Forced) -> Result<(), Failure> {
     for removed in &forced.removed {
-        println!("Removed member {:x} ({})", removed.id, removed.listed());
+        print_line(&format!("Removed member {:x} ({})", removed.id, removed.listed()))?;
     }
     match forced.uncommitted {
         0 => {}
-        1 => println!("Kept 1 log entry that was not known to be committed"),
-        count => println!("Kept {count} log entries that were not known to be committed"),
+        1 => print_line("Kept 1 log entry that was not known to be committed")?,
+        count => {
+            print_line(&format!("Kept {count} log entries that were not known to be committed"))?
+        }
     }
-    println!(
+    print_line(&format!(
         "Member {member:x} is the only member of cluster {cluster:x}. Start it with its usual settings."
-    );
+    ))
 }

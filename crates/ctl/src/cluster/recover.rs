@@ -1,6 +1,6 @@
 //! `cluster recover`: shows the plan, has it confirmed, and sends it to the chosen member.
 
-use std::io::{IsTerminal as _, stdin};
+use std::io::{BufRead as _, IsTerminal as _, stdin};
 
 use bytes::Bytes;
 use etch_auto_join::health::Replica;
@@ -139,7 +139,7 @@ fn confirm(code: &str, plan: &Plan, name: &str) -> Result<(), Failure> {
     if code.is_empty() && stdin().is_terminal() {
         print(format!("Recover the cluster on {name}? Type yes to continue: ").as_bytes())?;
         let mut line = String::new();
-        let is_yes = stdin().read_line(&mut line).is_ok() && line.trim() == "yes";
+        let is_yes = etch_cli::stdio::stdin().read_line(&mut line).is_ok() && line.trim() == "yes";
         return if is_yes { Ok(()) } else { Err(unchanged("the answer was not yes")) };
     }
     print_line(&format!("To go on, repeat with --confirm {}", plan.code))?;

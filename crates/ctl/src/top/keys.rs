@@ -23,7 +23,7 @@ pub async fn quit() -> Result<(), Failure> {
     let interrupts = silence.interrupts().to_vec();
     let (sender, key) = oneshot::channel();
     let read = move || {
-        let mut keys = stdin().lock().bytes().map_while(Result::ok);
+        let mut keys = etch_cli::stdio::stdin().bytes().map_while(Result::ok);
         let _ = sender.send(keys.find(|key| *key == b'q' || interrupts.contains(key)));
     };
     // If the thread cannot be started, the sender is dropped and `top` runs without reading keys.

@@ -86,7 +86,7 @@ fn is_damage(finding: &Finding) -> bool {
 fn agrees() -> bool {
     eprint!("Repair? [y/N] ");
     let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer).is_ok()
+    etch_cli::stdio::stdin().read_line(&mut answer).is_ok()
         && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
