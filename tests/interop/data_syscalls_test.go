@@ -4,6 +4,7 @@ package interop
 
 import (
 	"bytes"
+	"fmt"
 	"io"
 	"net/http"
 	"os"
@@ -64,7 +65,7 @@ func TestHungDiskOfSingleServer(t *testing.T) {
 		}
 		if program == "etch" {
 			runWithInput(t, s, "ctl get a", "", 0, "")
-			runWithInput(t, s, "ctl cluster status "+s.peer(), "", 1, "a write to the log has taken longer than the request timeout")
+			runWithInput(t, s, "ctl cluster status --peer-url="+s.peer(), "", 1, "a write to the log has taken longer than the request timeout")
 		}
 		detach()
 		until(t, "/readyz passes", holds(func() bool { return statusOf(t, s, "/readyz") == http.StatusOK }))
@@ -123,4 +124,38 @@ func TestNonBlockingPipes(t *testing.T) {
 		t.Errorf("%d bytes", len(got))
 	}
 	fine(t, get.Wait())
+}
+
+// TestStartWithoutResources: with each limit of threads or files, a start either serves or exits.
+func TestStartWithoutResources(t *testing.T) {
+	t.Parallel()
+	for name, wrapper := range map[string]func(limit int) []string{
+		// strace counts the calls of each thread by themselves, and the main thread starts nearly all others.
+		"threads": func(limit int) []string {
+			return []string{installed(t, "strace"), "-D", "-qq", "-o", os.DevNull, "-e", fmt.Sprintf("inject=clone,clone3:error=EAGAIN:when=%d+", limit)}
+		},
+		"files": func(limit int) []string {
+			return []string{installed(t, "prlimit"), fmt.Sprintf("--nofile=%d", limit+8)}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := startServer(t, "etch", "--threads=1", "--heartbeat-interval=20", "--election-timeout=200")
+			s.Stop(t, syscall.SIGTERM)
+			for limit := 1; ; limit++ {
+				s.Wrapper = wrapper(limit)
+				s.Launch(t)
+				select {
+				case <-s.exited:
+					continue
+				case <-s.Log.Seen(readyLine):
+				case <-time.After(patience):
+					t.Fatalf("step %d: it neither serves nor exits\n%s", limit, s.Log.Tail())
+				}
+				if limit == 1 || strings.Contains(s.Log.String(), "cannot listen") {
+					t.Errorf("step %d: it is ready\n%s", limit, s.Log.Tail())
+				}
+				return
+			}
+		})
+	}
 }

@@ -238,18 +238,15 @@ impl Supervisor {
     ) -> anyhow::Result<Sender<()>> {
         let member = &self.shared.member;
         let threads = Arc::new(threads);
-        let acceptor = |listeners, clients: &Arc<Clients>| {
-            let threads = Arc::clone(&threads);
-            let log = member.log.clone();
-            let clients = Arc::clone(clients);
-            || accept::run(listeners, threads, log, clients)
+        let acceptor = |listeners: Vec<_>, clients: &Arc<Clients>| {
+            accept::prepare(&listeners, Arc::clone(&threads), member, Arc::clone(clients))
         };
         let (early, clients): (Vec<_>, _) =
             all.into_iter().partition(|l| l.port.kind.opens_early());
         let (peers, pages) = early.into_iter().partition(|l| l.port.kind == PortKind::Peer);
-        let peers = acceptor(peers, &self.peers);
-        let pages = acceptor(pages, &self.shared.clients);
-        let clients = acceptor(clients, &self.shared.clients);
+        let peers = acceptor(peers, &self.peers)?;
+        let pages = acceptor(pages, &self.shared.clients)?;
+        let clients = acceptor(clients, &self.shared.clients)?;
         let (open_ports, opened) = channel();
         self.network.push(member.lifecycle.spawn("accept-peers", peers)?);
         self.network.push(member.lifecycle.spawn("accept-pages", pages)?);

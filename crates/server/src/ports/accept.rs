@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
+use etch_member::Member;
 use etch_os::logging::Logger;
 use etch_os::{UnixSocket, log_warn, tcp};
 use etch_rpc::stop::{Client, Clients};
@@ -34,6 +36,8 @@ enum Bound {
 
 /// The pause after an accept error, such as running out of file descriptors.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
+/// The pause after a socket could not be registered with the runtime.
+const REGISTER_ERROR_BACKOFF: Duration = Duration::from_secs(1);
 /// The minimum time between two warnings that a port has reached its connection limit.
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -113,37 +117,76 @@ impl NetThreads {
     }
 }
 
-/// Accepts on these ports until `clients` closes them. Runs on a thread of its own. Ports that draw on the same share of
-/// file descriptors, as all client ports do, must be passed to the same call.
-pub fn run(
-    listeners: Vec<Arc<Listener>>,
+/// Returns the body of a thread that accepts on these ports until `clients` closes them, or the member is halted. Ports
+/// that draw on the same share of file descriptors, as all client ports do, must be passed to the same call.
+///
+/// This call takes all file descriptors that the thread needs, so that a member does not start without a port.
+pub fn prepare(
+    listeners: &[Arc<Listener>],
     threads: Arc<NetThreads>,
-    log: Logger,
+    member: &Member,
     clients: Arc<Clients>,
-) {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap_or_else(|e| panic!("no runtime for accepting: {e}"));
-    runtime.block_on(serve(listeners, threads, log, clients));
+) -> anyhow::Result<impl FnOnce() + Send + use<>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|e| anyhow!("cannot accept connections: {e}"))?;
+    let sockets = {
+        let _context = runtime.enter();
+        register(listeners)?
+    };
+    let lifecycle = Arc::clone(&member.lifecycle);
+    let log = member.log.clone();
+    Ok(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                () = accept_on(sockets, threads, log, clients) => {}
+                () = lifecycle.halted() => {}
+            }
+        });
+    })
 }
 
-/// Like [`run`], on the caller's runtime.
+/// Like [`prepare`], on the caller's runtime and without a member. It waits for file descriptors if there are none.
 pub async fn serve(
     listeners: Vec<Arc<Listener>>,
     threads: Arc<NetThreads>,
     log: Logger,
     clients: Arc<Clients>,
 ) {
+    loop {
+        match register(&listeners) {
+            Ok(sockets) => return accept_on(sockets, threads, log, clients).await,
+            Err(error) => log_warn!(log, "cannot listen", "error" => error.to_string()),
+        }
+        if tokio::time::timeout(REGISTER_ERROR_BACKOFF, clients.ports_close()).await.is_ok() {
+            return;
+        }
+    }
+}
+
+/// Registers the sockets with the current runtime.
+fn register(listeners: &[Arc<Listener>]) -> anyhow::Result<Vec<(Arc<Listener>, AsyncListener)>> {
+    let register = |listener: &Arc<Listener>| match AsyncListener::new(&listener.socket) {
+        Ok(socket) => Ok((Arc::clone(listener), socket)),
+        Err(error) => Err(anyhow!("cannot listen on {}: {error}", listener.address())),
+    };
+    listeners.iter().map(register).collect()
+}
+
+async fn accept_on(
+    sockets: Vec<(Arc<Listener>, AsyncListener)>,
+    threads: Arc<NetThreads>,
+    log: Logger,
+    clients: Arc<Clients>,
+) {
     let shares = Arc::new(Shares::new(threads.clients.len() + 1));
     let mut ports = JoinSet::new();
-    for listener in listeners {
+    for (listener, socket) in sockets {
         let threads = Arc::clone(&threads);
         let shares = Arc::clone(&shares);
         let clients = Arc::clone(&clients);
         let acceptor =
             Acceptor { listener, threads, shares, clients, log: log.clone(), warned: None };
-        ports.spawn(acceptor.run());
+        ports.spawn(acceptor.run(socket));
     }
     // A replica may have neither a peer port nor one for metrics.
     if ports.is_empty() {
@@ -188,21 +231,15 @@ struct Acceptor {
 }
 
 impl Acceptor {
-    async fn run(mut self) {
+    async fn run(mut self, socket: AsyncListener) {
         let closing = self.clients.ports_close();
-        let serving = async {
-            if let Err(error) = self.accept_all().await {
-                log_warn!(self.log, "cannot listen", "address" => self.listener.address(), "error" => error.to_string());
-            }
-        };
         tokio::select! {
-            () = serving => {}
+            () = self.accept_all(socket) => {}
             () = closing => {}
         }
     }
 
-    async fn accept_all(&mut self) -> io::Result<()> {
-        let socket = AsyncListener::new(&self.listener.socket)?;
+    async fn accept_all(&mut self, socket: AsyncListener) {
         let reporter = self.listener.port.kind.has_api().then(|| self.threads.watchdog.add());
         loop {
             match tokio::time::timeout(REPORT_INTERVAL, socket.accept()).await {
