@@ -174,7 +174,7 @@ impl Doctor<'_> {
                     &targets,
                     &mut out,
                 );
-                self.judge(input, data, &targets, &mut out);
+                self.judge(input, data, &targets, &mut out)?;
             }
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
                 return Err(Failure::new(exit::ERROR, e.to_string()));
@@ -190,18 +190,30 @@ impl Doctor<'_> {
     }
 
     /// Runs the version and membership checks, which need a readable database.
-    fn judge(&self, input: &Input, data: &Data, targets: &[Target], out: &mut Vec<Finding>) {
+    fn judge(
+        &self,
+        input: &Input,
+        data: &Data,
+        targets: &[Target],
+        out: &mut Vec<Finding>,
+    ) -> Result<(), Failure> {
         // Skip the membership checks for a snapshot, because a restore replaces all members.
         let Input::Member { snap, wal } = input else {
-            return versions::look(data, None, targets, out);
+            versions::look(data, None, targets, out);
+            return Ok(());
         };
-        // An unreadable WAL has already been reported by `damage::look`.
-        let log = Log::read(wal, snap, data).ok();
+        // `damage::look` has reported a WAL that stays unreadable, but not an error that passes.
+        let is_reported = |f: &Finding| f.code.starts_with("damaged-") || f.code == "missing-log";
+        let log = match Log::read(wal, snap, data) {
+            Err(why) if !out.iter().any(is_reported) => return Err(Failure::new(exit::ERROR, why)),
+            log => log.ok(),
+        };
         versions::look(data, log.as_ref(), targets, out);
         if let Some(log) = &log {
             damage::missing(wal, log, targets, out);
             members::look(data, log, &self.settings, targets, out);
         }
+        Ok(())
     }
 }
 
