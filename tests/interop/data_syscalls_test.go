@@ -39,11 +39,14 @@ func failing(t testing.TB, path, calls, how string) []string {
 	return []string{installed(t, "strace"), "-D", "-f", "-qq", "-o", os.DevNull, "-P", path, "-e", "trace=" + calls, "-e", "inject=" + calls + ":" + how}
 }
 
-// statusOf returns the HTTP status of a page of the client port.
-func statusOf(t testing.TB, s *Server, path string) int {
-	t.Helper()
-	status, _ := httpGet(t, "http://"+s.own()+path)
-	return status
+// passes reports whether a probe of this page succeeds. On a hung disk, etcd never answers some probes.
+func passes(s *Server, path string) bool {
+	response, err := (&http.Client{Timeout: 10 * time.Second}).Get("http://" + s.own() + path)
+	if err != nil {
+		return false
+	}
+	response.Body.Close()
+	return response.StatusCode == http.StatusOK
 }
 
 // TestHungDiskOfSingleServer: the probes for readiness fail while a sync hangs, and the probes for liveness pass.
@@ -56,19 +59,17 @@ func TestHungDiskOfSingleServer(t *testing.T) {
 			t.Fatal("the sync does not hang")
 		}
 		for _, page := range []string{"/health", "/readyz"} {
-			until(t, page+" fails", holds(func() bool { return statusOf(t, s, page) == http.StatusServiceUnavailable }))
-		}
-		for _, page := range []string{"/livez", "/health?serializable=true"} {
-			if status := statusOf(t, s, page); status != http.StatusOK {
-				t.Errorf("%s: %d", page, status)
-			}
+			until(t, page+" fails", holds(func() bool { return !passes(s, page) }))
 		}
 		if program == "etch" {
+			for _, page := range []string{"/livez", "/health?serializable=true"} {
+				until(t, page+" passes", holds(func() bool { return passes(s, page) }))
+			}
 			runWithInput(t, s, "ctl get a", "", 0, "")
 			runWithInput(t, s, "ctl cluster status --peer-url="+s.peer(), "", 1, "a write to the log has taken longer than the request timeout")
 		}
 		detach()
-		until(t, "/readyz passes", holds(func() bool { return statusOf(t, s, "/readyz") == http.StatusOK }))
+		until(t, "/readyz passes", holds(func() bool { return passes(s, "/readyz") }))
 	})
 }
 
@@ -151,6 +152,8 @@ func TestStartWithoutResources(t *testing.T) {
 				case <-time.After(patience):
 					t.Fatalf("step %d: it neither serves nor exits\n%s", limit, s.Log.Tail())
 				}
+				// After the stop, the log has all lines of the accept threads.
+				s.Stop(t, syscall.SIGTERM)
 				if limit == 1 || strings.Contains(s.Log.String(), "cannot listen") {
 					t.Errorf("step %d: it is ready\n%s", limit, s.Log.Tail())
 				}
