@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 
-use crate::large_values::WRITTEN;
 use crate::measure::Measure::{self, Anonymous, Cpu, P50, P99, Pause, Rate, Written};
 use crate::ordinary::{FOLLOWER_MEMORY, IDLE_CPU};
 use crate::rounds::Round;
@@ -24,32 +23,19 @@ const LINES: &[(&str, Measure, &str)] = &[
     ("steady-bursts", P50, "Steady puts beside bursts: median latency"),
     ("steady-lock", P50, "Hand-over of a lock: median latency"),
     ("steady-1000-10ms", P50, "1,000 puts a second, members 10 ms apart: median"),
-    ("cluster-put", Rate, "Puts at most, from etch's load generator"),
-    ("cluster-put-official", Rate, "Puts at most, from etcd's benchmark tool"),
-    ("cluster-get", Rate, "Gets at most, from etch's load generator"),
-    ("cluster-get-official", Rate, "Gets at most, from etcd's benchmark tool"),
+    ("cluster-put", Rate, "Highest rate of puts, from etch's load generator"),
+    ("cluster-put-official", Rate, "Highest rate of puts, from etcd's benchmark tool"),
+    ("cluster-get", Rate, "Highest rate of gets, from etch's load generator"),
+    ("cluster-get-official", Rate, "Highest rate of gets, from etcd's benchmark tool"),
     ("cluster-kubernetes", Cpu, "A mix like Kubernetes': CPU for a request"),
     ("cluster-leader-killed", Pause, "Pause of writes after kill -9 of the leader"),
     ("idle", IDLE_CPU, "No clients: CPU of all members"),
     ("idle", FOLLOWER_MEMORY, "Memory of a follower with 100 MB of values"),
-    ("cluster-put", Anonymous, "Memory of all members at the most puts"),
+    ("cluster-put", Anonymous, "Memory of all members at the highest rate of puts"),
     ("steady-1000", Written, "1,000 puts a second: bytes written for a put"),
     ("logins", Rate, "First logins with a password, one member"),
     ("logins-repeated", Rate, "Repeated logins, one member"),
-    ("12k-put-official", Cpu, "12 kB, one member: CPU for a put"),
-    ("12k-tls-put-official", Cpu, "12 kB, one member, TLS: CPU for a put"),
-    ("12k-cluster-put-official", Cpu, "12 kB: CPU for a put"),
     ("12k-tls-cluster-put-official", Cpu, "12 kB, TLS: CPU for a put"),
-    ("12k-cluster-put-official", Rate, "12 kB: puts at most"),
-    ("12k-tls-cluster-put-official", Rate, "12 kB, TLS: puts at most"),
-    ("12k-cluster-put-official", WRITTEN, "12 kB: a member's writes for a byte of a value"),
-    (
-        "12k-tls-cluster-put-official",
-        WRITTEN,
-        "12 kB, TLS: a member's writes for a byte of a value",
-    ),
-    ("12k-list", Cpu, "12 kB, one member: CPU for a listed key"),
-    ("12k-tls-list", Cpu, "12 kB, one member, TLS: CPU for a listed key"),
     ("12k-watch", Cpu, "12 kB, one member: CPU for a watch event"),
     ("12k-tls-watch", Cpu, "12 kB, one member, TLS: CPU for a watch event"),
 ];
@@ -67,8 +53,8 @@ const PROXIES: &[(&str, Measure, &str)] = &[
 
 /// The label of each line of the archive's table, its row without an archive, and its row with one.
 const ARCHIVE: &[(&str, &str, &str)] = &[
-    ("Puts at most", "archive-off", "archive-on"),
-    ("Puts at most, to a store that never answers", "archive-off", "archive-hangs"),
+    ("Highest rate", "archive-off", "archive-on"),
+    ("Highest rate, to a store that never answers", "archive-off", "archive-hangs"),
     ("5,000 puts a second", "archive-off-open", "archive-on-open"),
 ];
 
@@ -134,8 +120,8 @@ fn comparison<'a>(heading: &str, lines: impl Iterator<Item = &'a Line>) -> Strin
 /// The table of the CPU time that the archive adds to a put.
 fn archive_table(results: &Results<'_>) -> String {
     let mut out = "\n## The archive\n\n\
-         | Load | Puts without an archive | With an archive | CPU for a put without an archive | With an archive | Added CPU |\n\
-         |---|--:|--:|--:|--:|--:|\n"
+         | Load | Puts without an archive | With an archive | CPU for a put without an archive | With an archive |\n\
+         |---|--:|--:|--:|--:|\n"
         .to_owned();
     for (words, without, with) in ARCHIVE {
         let both = |measure| {
@@ -143,10 +129,9 @@ fn archive_table(results: &Results<'_>) -> String {
             Some([of(without)?, of(with)?])
         };
         let Some((rates, cpu)) = both(Rate).zip(both(Cpu)) else { continue };
-        let added = (cpu[1] / cpu[0] - 1.0) * 100.0;
         let rates = rates.map(|rate| with_unit(Rate, rate)).join(" | ");
         let cpu = cpu.map(|cpu| with_unit(Cpu, cpu)).join(" | ");
-        let _ = writeln!(out, "| {words} | {rates} | {cpu} | {added:.0} % |");
+        let _ = writeln!(out, "| {words} | {rates} | {cpu} |");
     }
     out
 }
@@ -222,7 +207,6 @@ fn with_unit(measure: Measure, value: f64) -> String {
         Pause => format!("{} ms", digits(value)),
         P50 | P99 => format!("{} ms", digits(value / 1e3)),
         Written => format!("{} kB", digits(value / 1e3)),
-        _ if measure == WRITTEN => format!("{} B", digits(value)),
         _ if measure == IDLE_CPU => format!("{} % of a core", digits(value / 10.0)),
         _ => format!("{} MB", digits(value)),
     }
@@ -261,7 +245,7 @@ mod tests {
         let off = [vec![(Rate, f64::NAN, 140_000.0), (Cpu, f64::NAN, 8.0)]];
         let on = [vec![(Rate, f64::NAN, 120_000.0), (Cpu, f64::NAN, 12.0)]];
         let tables = Page::new(&[(row("archive-off"), &off), (row("archive-on"), &on)]).tables();
-        assert!(tables.contains("| 140,000/s | 120,000/s | 8.0 µs | 12 µs | 50 % |"), "{tables}");
+        assert!(tables.contains("| 140,000/s | 120,000/s | 8.0 µs | 12 µs |"), "{tables}");
     }
 
     #[test]
