@@ -121,20 +121,6 @@ match client.put("shop/color", "red").timeout(Duration::from_secs(2)).await {
 }
 Ok(()) }
 #[test] fn runs_rust_client_1() { run("rust-client", rust_client_1); }
-async fn rust_client_2(client: Client) -> Outcome {
-client.put("shop/cart/7", "apples").await?;
-client
-    .stm()
-    .run(|tx| async move {
-        let cart = tx.get("shop/cart/7").await?;
-        tx.put("shop/order/7", cart);
-        tx.delete("shop/cart/7");
-        Ok(())
-    })
-    .await?;
-assert_eq!(client.get("shop/order/7").await?.kvs[0].value, "apples");
-Ok(()) }
-#[test] fn runs_rust_client_2() { run("rust-client", rust_client_2); }
 async fn readme_1(client: Client) -> Outcome {
 let cluster = etch_server::Cluster::start(3)?; // three members in this process
 let client = cluster.client().await?;
