@@ -131,6 +131,8 @@ pub(crate) struct Peer {
     has_announced_terms: AtomicBool,
     /// Whether the peer's latest stream request or response has announced `--avoid-leadership`.
     avoids_leadership: AtomicBool,
+    /// Whether the `message` stream that we have opened to the peer is up.
+    has_outbound_stream: AtomicBool,
     created: Instant,
 }
 
@@ -146,6 +148,7 @@ impl Peer {
             last_response: AtomicU64::default(),
             avoids_leadership: AtomicBool::new(false),
             has_announced_terms: AtomicBool::default(),
+            has_outbound_stream: AtomicBool::new(false),
             created: Instant::now(),
         }
     }
@@ -345,6 +348,17 @@ impl Peer {
     /// Returns whether the peer has opened a `message` stream on which we can send.
     pub(crate) fn is_attached(&self) -> bool {
         lock(&self.channels).messages.is_some()
+    }
+
+    /// Records that a stream that we have opened to the peer is up, or has ended.
+    pub(crate) fn set_outbound_stream(&self, kind: StreamKind, is_up: bool) {
+        if kind == StreamKind::Message {
+            self.has_outbound_stream.store(is_up, Relaxed);
+        }
+    }
+
+    pub(crate) fn has_outbound_stream(&self) -> bool {
+        self.has_outbound_stream.load(Relaxed)
     }
 
     /// Unregisters a raft stream that the peer had opened. Returns false if the stream was already

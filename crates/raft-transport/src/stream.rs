@@ -142,7 +142,9 @@ impl Transport {
         let stream = kind.name();
         self.activate(peer);
         self.log(Event::StreamOpened { member, stream, writes: false });
+        peer.set_outbound_stream(kind, true);
         let end = self.read(peer, kind, connection, body).await;
+        peer.set_outbound_stream(kind, false);
         let error = end.as_ref().err().map_or_else(|| "EOF".to_owned(), ToString::to_string);
         self.log(Event::StreamLost { member, stream, writes: false, error });
         // After a clean end of the stream the peer may still be up, so only an error marks it as

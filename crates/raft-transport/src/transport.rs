@@ -278,6 +278,16 @@ impl Transport {
         peer.active_since().or_else(|| peer.is_attached().then(Instant::now))
     }
 
+    /// Whether `member` has a stream open to us, which shows that it can connect to our peer URL.
+    pub fn has_inbound_stream(&self, member: u64) -> bool {
+        self.peer(member).is_some_and(|peer| peer.is_attached())
+    }
+
+    /// Whether we have a stream open to `member`, which shows that we can connect to its peer URL.
+    pub fn has_outbound_stream(&self, member: u64) -> bool {
+        self.peer(member).is_some_and(|peer| peer.has_outbound_stream())
+    }
+
     /// Whether `member` is known to accept a `MsgProp` that has a term, and to append its entries only
     /// in that term. This holds for etcd, and for etch from 0.3.0 on.
     pub fn checks_terms(&self, member: u64) -> bool {

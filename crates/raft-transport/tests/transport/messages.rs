@@ -144,6 +144,8 @@ fn a_peer_that_refuses_connections_is_reached_on_its_own_streams() {
         let proposal = message(MessageType::MsgHeartbeatResp, a.id, b.id, 1);
         a.transport.send(vec![proposal.clone()]);
         assert_eq!(b.message().await, proposal);
+        assert!(a.transport.has_inbound_stream(b.id) && !a.transport.has_outbound_stream(b.id));
+        assert!(b.transport.has_outbound_stream(a.id) && !b.transport.has_inbound_stream(a.id));
     });
 }
 
