@@ -167,21 +167,29 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Whether this member leads although it runs with `--avoid-leadership`.
+    /// Whether this member leads, although it is unreachable or runs with `--avoid-leadership`.
     pub(crate) fn is_unwilling_leader(&self) -> bool {
-        self.config.avoids_leadership && self.raft.is_leader()
+        self.raft.is_leader() && (self.config.avoids_leadership || self.is_unreachable())
     }
 
-    /// With `--avoid-leadership`, transfers the leadership to a ready voter without that flag. Runs
-    /// at every tick.
+    /// Whether no other voter has a stream open to this member. That is also true of a sole voter,
+    /// which has no successor.
+    fn is_unreachable(&self) -> bool {
+        !self.membership.voters().iter().any(|id| self.connections.has_inbound_stream(*id))
+    }
+
+    /// Transfers the leadership of an unwilling leader to a ready voter. Runs at every tick.
     pub(crate) fn transfer_if_avoiding(&mut self) {
         if !self.is_unwilling_leader() || self.stopped {
             return;
         }
+        let is_unreachable = self.is_unreachable();
         let candidates = self.membership.voters().iter().filter_map(|&id| {
             let connected_ms = self.connections.since_ms(id)?;
             let candidate = Candidate { id, matched: self.raft.replica(id)?.matched, connected_ms };
-            (!self.connections.avoids_leadership(id)).then_some(candidate)
+            // A leader with `--avoid-leadership` is only slow, but an unreachable leader loses leases.
+            let is_better = is_unreachable || !self.connections.avoids_leadership(id);
+            (is_better && self.connections.has_outbound_stream(id)).then_some(candidate)
         });
         let last_index = self.raft.last_index();
         let ready: Vec<u64> = candidates
@@ -192,17 +200,23 @@ impl<T: Caller> Node<T> {
             && let Some(to) = self.transfer_to_best(|voter| ready.contains(&voter.id))
         {
             self.avoid_leadership.transfer_began(self.now_ms, to);
-            self.outbox.note(Note::LeadershipAvoided(to));
+            self.outbox.note(match is_unreachable {
+                true => Note::UnreachableLeader(to),
+                false => Note::LeadershipAvoided(to),
+            });
         }
     }
 
     /// Begins a transfer to the most advanced voter that `is_ready` accepts, and returns its id.
-    /// Voters that avoid leadership are the last choice.
+    /// Voters that avoid leadership come later, and voters that accept no connection come last.
     fn transfer_to_best(&mut self, is_ready: impl Fn(&Replica) -> bool) -> Option<u64> {
         let others = self.membership.voters().iter().filter(|id| **id != self.config.id);
         let ready = others.filter_map(|id| self.raft.replica(*id)).filter(is_ready);
-        let is_willing = |voter: &Replica| !self.connections.avoids_leadership(voter.id);
-        let best = ready.max_by_key(|voter| (is_willing(voter), voter.matched, voter.id))?;
+        let best = ready.max_by_key(|voter| {
+            let is_reachable = self.connections.has_outbound_stream(voter.id);
+            let is_willing = !self.connections.avoids_leadership(voter.id);
+            (is_reachable, is_willing, voter.matched, voter.id)
+        })?;
         self.raft.transfer_leadership(best.id);
         Some(best.id)
     }

@@ -122,6 +122,8 @@ pub enum Note {
     Election(u64),
     /// This leader avoids leadership, and has begun a transfer to the member with this id.
     LeadershipAvoided(u64),
+    /// No other voter has a stream open to this leader, which has begun a transfer to the member with this id.
+    UnreachableLeader(u64),
     /// This member has taken a role in a term.
     Role(Role, u64),
     /// The cluster version was set.

@@ -292,6 +292,8 @@ pub struct Params {
     pub replicas: usize,
     /// The members with a number below this one run with `--avoid-leadership`.
     pub avoiding: usize,
+    /// The members with a number below this one accept no connections from the other founders until the faults end.
+    pub closed_ports: usize,
     /// Whether the simulation adds and removes members.
     pub members_change: bool,
     /// Whether all ids of members end in the same 16 bits, and the founders start in the same millisecond.
@@ -371,6 +373,11 @@ impl Params {
             (None, 19) => usize::MAX,
             _ => 0,
         });
+        params.closed_ports = match (params.focus, options.seed % 60) {
+            (Some(Focus::Failover), 27) => 1,
+            (Some(Focus::Failover), 47) => 2,
+            _ => 0,
+        };
         let has_replicas = matches!(options.seed % 20, 4 | 9 | 17) && !options.is_auto_join;
         let drawn = if has_replicas { rng.between(1, 4) as usize } else { 0 };
         params.replicas = options.replicas.unwrap_or(drawn);
@@ -495,6 +502,7 @@ impl Params {
             members,
             replicas: 0,
             avoiding: 0,
+            closed_ports: 0,
             members_change,
             has_similar_ids: false,
             focus: None,

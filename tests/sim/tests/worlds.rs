@@ -88,6 +88,13 @@ fn one_two_or_all_members_can_avoid_leadership() {
     run_until_counted(worlds(usize::MAX), &["changes of leader"]);
 }
 
+#[test]
+fn leaders_with_a_closed_peer_port_hand_over() {
+    let worlds = (27..300).step_by(20).map(short);
+    let closed = worlds.filter(|options| Params::draw(options).closed_ports > 0);
+    run_until_counted(closed, &["handovers of unreachable leaders"]);
+}
+
 fn auto_join(seed: u64) -> Options {
     Options { is_auto_join: true, load_ms: 120_000, ..Options::new(seed) }
 }

@@ -133,6 +133,8 @@ impl NodeDriver {
                 checks_terms: transport.checks_terms(member),
                 is_etcd: transport.is_etcd(member),
                 avoids_leadership: transport.avoids_leadership(member),
+                has_inbound_stream: transport.has_inbound_stream(member),
+                has_outbound_stream: transport.has_outbound_stream(member),
             })
         };
         let members = self.node.state().members();

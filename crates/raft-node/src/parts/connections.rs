@@ -15,6 +15,10 @@ pub struct Connection {
     pub is_etcd: bool,
     /// Whether the member runs with `--avoid-leadership`.
     pub avoids_leadership: bool,
+    /// Whether the other member has a stream open to this member.
+    pub has_inbound_stream: bool,
+    /// Whether this member has a stream open to the other member.
+    pub has_outbound_stream: bool,
 }
 
 /// The connected members. Until the driver's first report, all members count as connected.
@@ -56,6 +60,18 @@ impl Connections {
     /// Whether `member` is known to run with `--avoid-leadership`.
     pub fn avoids_leadership(&self, member: u64) -> bool {
         self.connected.iter().flatten().any(|to| to.member == member && to.avoids_leadership)
+    }
+
+    /// Whether `member` has a stream open to this member.
+    pub fn has_inbound_stream(&self, member: u64) -> bool {
+        let is_open = |to: &Connection| to.member == member && to.has_inbound_stream;
+        self.connected.as_ref().is_none_or(|connected| connected.iter().any(is_open))
+    }
+
+    /// Whether this member has a stream open to `member`.
+    pub fn has_outbound_stream(&self, member: u64) -> bool {
+        let is_open = |to: &Connection| to.member == member && to.has_outbound_stream;
+        self.connected.as_ref().is_none_or(|connected| connected.iter().any(is_open))
     }
 
     /// Whether a connected member runs etcd.

@@ -1,4 +1,10 @@
-//! When a leader with `--avoid-leadership` hands its leadership over.
+//! When a leader hands its leadership over because it runs with `--avoid-leadership`, or because it
+//! is *unreachable*: no other voter has a stream open to it. Raft works over the connections that an
+//! unreachable leader opens itself, but the followers cannot forward lease renewals to that leader.
+//!
+//! The leader chooses only a voter to which it has a stream open. The successor is therefore not
+//! unreachable, and hands over only if it has the flag, to a voter without the flag. So the
+//! leadership settles after at most two transfers.
 //!
 //! A transfer holds up all writes, so the leader waits for a voter that is *ready*: for a whole
 //! election timeout, the voter has responded and has acknowledged new entries promptly. During that
@@ -29,7 +35,7 @@ pub struct AvoidLeadership {
     backoffs: BTreeMap<u64, Backoff>,
 }
 
-/// A connected voter that does not avoid leadership.
+/// A voter that would be a better leader than this member.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate {
     pub id: u64,

@@ -185,6 +185,8 @@ fn leases_that_expire_together_are_revoked_without_a_pause_unless_a_member_runs_
         checks_terms: true,
         is_etcd: true,
         avoids_leadership: false,
+        has_inbound_stream: true,
+        has_outbound_stream: true,
     };
     assert_eq!(remaining_after_one_poll(vec![etcd]), 4 * LEASES_PER_BATCH_MAX);
 }

@@ -1,4 +1,4 @@
-//! The checks for members with `--avoid-leadership`.
+//! The checks for members with `--avoid-leadership`, and for members that accept no connections.
 
 use super::World;
 use crate::params::SECOND;
@@ -24,6 +24,15 @@ impl World {
         self.calm_handovers += usize::from(self.healed);
         if self.calm_handovers > self.members.len() {
             self.violation("the leadership bounces after the last fault".into());
+        }
+    }
+
+    /// Checks that `member`, which has begun a transfer because it is unreachable, has or had a
+    /// closed peer port. No other fault may cause such a transfer.
+    pub(super) fn check_unreachable(&mut self, member: usize) {
+        let is_closed = self.network.blocked_dials.iter().any(|(_, to)| *to == member);
+        if !is_closed && member >= self.params.closed_ports {
+            self.violation(format!("member {member} hands over, although it accepts connections"));
         }
     }
 

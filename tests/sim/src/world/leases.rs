@@ -105,6 +105,9 @@ impl World {
         let leader = m.process.as_ref().map_or(0, |p| p.view.leader());
         self.after(AGAIN, Event::AskLease { member, epoch, operation });
         let Some(leader) = self.peer(member, leader) else { return };
+        if !self.network.can_dial(member, leader) {
+            return;
+        }
         let epoch = self.members[leader].epoch;
         // A connection delivers nothing twice.
         let delay = self.network.send(Endpoint::Member(member), Endpoint::Member(leader));

@@ -1,6 +1,6 @@
 //! The network: what becomes of a message between two members, or between a client and a member. It
 //! may be lost, late, doubled, and overtaken by others; a link may be cut, in one direction only
-//! too.
+//! too. A link may also connect in one direction only, and then carries raft's messages both ways.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +18,19 @@ pub enum Endpoint {
     Watcher(usize),
 }
 
+/// Returns the pairs for [`Network::blocked_dials`] that close the peer port of the member `to`.
+pub fn dials_to(to: usize, members: usize) -> impl Iterator<Item = (usize, usize)> {
+    (0..members).filter(move |from| *from != to).map(move |from| (from, to))
+}
+
 /// All links.
 pub struct Network {
     rng: Rng,
     delays: Delays,
     /// Links that are cut, from whom to whom. A link may be cut by several faults at once.
     cut: Vec<(Endpoint, Endpoint)>,
+    /// The pairs of members of which the first cannot open a connection to the second.
+    pub blocked_dials: BTreeSet<(usize, usize)>,
     order: Order,
     /// The arrival time of the latest raft message, by sender, receiver and whether the message is an append. Used to
     /// deliver messages in order.
@@ -43,6 +50,9 @@ impl Network {
             rng,
             delays,
             cut: Vec::new(),
+            blocked_dials: (0..params.closed_ports)
+                .flat_map(|to| dials_to(to, params.members))
+                .collect(),
             order,
             last: BTreeMap::new(),
             healed: false,
@@ -67,11 +77,19 @@ impl Network {
     pub fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
+        self.blocked_dials.clear();
     }
 
     /// Whether a link is cut.
     pub fn is_cut(&self, from: Endpoint, to: Endpoint) -> bool {
-        self.cut.contains(&(from, to))
+        let has_no_connection = matches!((from, to), (Endpoint::Member(a), Endpoint::Member(b))
+            if !self.can_dial(a, b) && !self.can_dial(b, a));
+        has_no_connection || self.cut.contains(&(from, to))
+    }
+
+    /// Whether a member can open a connection to another member, unless their link is cut.
+    pub fn can_dial(&self, from: usize, to: usize) -> bool {
+        !self.blocked_dials.contains(&(from, to))
     }
 
     /// Returns the delay of each delivered copy of a message: usually one, none if lost, two if

@@ -60,12 +60,18 @@ impl World {
             let runs_etcd = |other: &Member| {
                 other.row.id == id && other.process.as_ref().is_some_and(|p| p.etcd.is_some())
             };
+            let other = self.members.iter().position(|other| other.row.id == id);
             Connection {
                 member: id,
                 since_ms,
                 checks_terms,
                 is_etcd: self.members.iter().any(runs_etcd),
                 avoids_leadership: self.id_avoids_leadership(id),
+                // A leader that runs etcd does not notice that it is unreachable.
+                has_inbound_stream: process.etcd.is_some()
+                    || other.is_some_and(|other| self.network.can_dial(other, member)),
+                has_outbound_stream: other
+                    .is_some_and(|other| self.network.can_dial(member, other)),
             }
         };
         let connections = connected.iter().map(connection).collect();

@@ -92,7 +92,9 @@ impl World {
         let whole = filled == size;
         let here = Endpoint::Member(member);
         let there = Endpoint::Member(to);
-        let cut = self.network.is_cut(here, there) || self.network.is_cut(there, here);
+        let cut = self.network.is_cut(here, there)
+            || self.network.is_cut(there, here)
+            || !self.network.can_dial(member, to);
         let listen = self.members[member].is_listening() && self.members[to].is_listening();
         let gone = !listen || self.members[to].epoch != to_epoch;
         if !cut && !lost && !gone && !whole {

@@ -1,6 +1,7 @@
 //! Scripted scenarios that random simulation would need thousands of seeds to reach.
 
 mod crowd;
+mod one_way;
 mod renewal_window;
 
 use etch_api::internal::RequestKind;

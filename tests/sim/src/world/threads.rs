@@ -230,6 +230,10 @@ impl World {
                     self.check_handover(member, *to);
                     "handovers to avoid leadership"
                 }
+                Note::UnreachableLeader(_) => {
+                    self.check_unreachable(member);
+                    "handovers of unreachable leaders"
+                }
                 Note::ReadsWait(_) => "long waits of reads",
                 Note::ReadsTimedOut(_) => "reads that were not confirmed",
                 Note::SnapshotSaved(_) => "raft snapshots",

@@ -1,4 +1,5 @@
-//! Members with `--avoid-leadership`. In each test the first member has won the election.
+//! Members with `--avoid-leadership`, and members that accept no connections. In each test the first
+//! member has won the election.
 
 use super::slow_disks::Slow;
 use super::*;
@@ -6,6 +7,11 @@ use crate::Connection;
 
 /// Returns a cluster with these durations of WAL syncs, in which `flagged` avoid leadership.
 fn avoiding(flagged: &[usize], sync_ms: [u64; 3]) -> Slow {
+    connected(flagged, sync_ms, |_, _| true)
+}
+
+/// Like [`avoiding`], but a member has a stream to another member only if `can_dial(from, to)`.
+fn connected(flagged: &[usize], sync_ms: [u64; 3], can_dial: fn(usize, usize) -> bool) -> Slow {
     let mut slow = Slow::new(sync_ms);
     let cluster = &mut slow.cluster;
     for us in ALL {
@@ -15,6 +21,8 @@ fn avoiding(flagged: &[usize], sync_ms: [u64; 3]) -> Slow {
             checks_terms: true,
             is_etcd: false,
             avoids_leadership: flagged.contains(other),
+            has_inbound_stream: can_dial(*other, *us),
+            has_outbound_stream: can_dial(*us, *other),
         };
         let connections = ALL.iter().filter(|other| *other != us).map(to).collect();
         let node = &mut cluster.members[*us].node;
@@ -94,4 +102,27 @@ fn a_member_with_the_flag_leads_until_the_other_survivor_has_its_entries() {
     let successor = slow.cluster.id(2);
     assert!(slow.cluster.members[1].out.notes.contains(&Note::LeadershipAvoided(successor)));
     assert_eq!((slow.cluster.leader_among(&[1, 2]), slow.term()), (Some(2), term + 2));
+}
+
+#[test]
+fn an_unreachable_leader_stays_if_no_voter_is_ready_or_accepts_a_stream() {
+    let mut slow_voters = connected(&[], [0, 1500, 1500], |_, to| to != 0);
+    // Raft's messages travel in POST requests.
+    let mut without_streams = connected(&[], [0; 3], |_, _| false);
+    for slow in [&mut slow_voters, &mut without_streams] {
+        let term = slow.term();
+        assert!(slow.load(15_000, ALL) >= 25);
+        assert_eq!(slow.term(), term);
+    }
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_prefers_a_voter_that_accepts_connections() {
+    let first = connected(&[1], [3000, 0, 0], |_, to| to != 2);
+    let second = connected(&[2], [3000, 0, 0], |_, to| to != 1);
+    for (mut slow, successor) in [(first, 1), (second, 2)] {
+        let term = slow.term();
+        slow.load(10_000, ALL);
+        assert_eq!((slow.cluster.leader_among(ALL), slow.term()), (Some(successor), term + 1));
+    }
 }

@@ -19,6 +19,8 @@ impl Cluster {
             checks_terms,
             is_etcd: false,
             avoids_leadership: false,
+            has_inbound_stream: true,
+            has_outbound_stream: true,
         };
         let connections = others.map(to).collect();
         self.members[member].node.set_connected(connections);
