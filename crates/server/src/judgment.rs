@@ -36,16 +36,15 @@ pub fn status(shared: &Shared) -> Status {
     };
     let last = shared.monitored().clone();
     let is_published = member.lifecycle.progress().is_published;
+    let transport = &member.peers.transport;
+    let others = || member.other_members().map(|(id, _)| id);
     let checks = Checks {
         read_age_ms: is_published.then(|| member.clock.now_ms().saturating_sub(last.read_ms)),
         client_stall_ms: shared.watchdog.longest_stall().as_millis() as u64,
         failed_snapshots: member.peers.failed_snapshots.list(),
         observers: last.observers,
-        unconnected: member
-            .other_members()
-            .map(|(id, _)| id)
-            .filter(|id| member.peers.transport.reached_since(*id).is_none())
-            .collect(),
+        unconnected: others().filter(|id| !transport.has_outbound_stream(*id)).collect(),
+        unreached_by: others().filter(|id| !transport.has_inbound_stream(*id)).collect(),
         has_auth: Some(member.auth.is_enabled()),
         has_users: member.auth.view().user_names().next().is_some(),
         vitals: Some(shared.vitals()),

@@ -34,8 +34,12 @@ pub struct Checks {
     /// The peer URLs of the observers that answered this process's last survey, whether or not they
     /// are members.
     pub observers: Vec<String>,
-    /// The IDs of the members to which this process has no peer connection.
+    /// The IDs of the members to which this process has no stream open.
     pub unconnected: Vec<u64>,
+    /// The IDs of the members that have no stream open to this process. This list is the only
+    /// evidence if those members run etcd.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreached_by: Vec<u64>,
     /// Whether authentication is enabled. `None` while the member is not running.
     pub has_auth: Option<bool>,
     /// Whether the cluster has any user. `false` while the member is not running.

@@ -31,8 +31,11 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (url, answer) in &view.processes {
         let first = out.findings.len();
         let trouble = trouble(view, url);
-        if let Some((level, text)) = &trouble {
-            out.add(*level, text);
+        match &trouble {
+            Some((level, text)) => {
+                out.add(*level, text);
+            }
+            None => connections(view, url, out),
         }
         if let Some(status) = answer.status() {
             if trouble.is_some() {
@@ -79,21 +82,38 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
         return problem("the member does not follow the leader".into());
     }
     let checks = status?.checks.as_ref()?;
-    // A missing connection is only `Unknown`: two followers need each other only when the leader is
-    // lost, and right after a start they may still be connecting.
-    let mut apart =
-        view.table.iter().filter(|row| !row.is_learner && checks.unconnected.contains(&row.id));
-    if let Some(other) = apart.find_map(|row| view.url_of(row)).filter(|_| member.is_voter()) {
-        return Some((
-            Level::Unknown,
-            format!("the member has no connection with {}", view.name(other)),
-        ));
-    }
     match checks.read_age_ms {
         None => Some((Level::Unknown, "the member has not caught up since its start".into())),
         Some(0..=READ_AGE_MAX_MS) => None,
         Some(age) => {
             problem(format!("the member has completed no linearizable read for {} s", age / 1000))
+        }
+    }
+}
+
+/// Reports the running members to which the member at `url` cannot connect. Only the members
+/// themselves know this, because the survey may have reached a member by another route.
+fn connections(view: &View<'_>, url: &str, out: &mut Judgment) {
+    let Some((cluster, id)) = view.identity(url) else { return };
+    if !view.has_leader() || Some(cluster) != view.cluster {
+        return;
+    }
+    let checks = |url: &str| view.survey.status(url).and_then(|status| status.checks.as_ref());
+    // A learner needs only the leader.
+    let needed = view.table.iter().filter(|row| view.votes(id) || Some(row.id) == view.leader);
+    for row in needed {
+        let Some(other) = view.url_of(row) else { continue };
+        if checks(url).is_some_and(|ours| ours.unconnected.contains(&row.id))
+            || checks(other).is_some_and(|theirs| theirs.unreached_by.contains(&id))
+        {
+            let (name, stored) = (view.name(other), row.peer_urls.join(","));
+            let text =
+                format!("the member has no connection with {name} at its stored peer URL {stored}");
+            // The level is only `Unknown`, because right after a start the members may still be
+            // connecting.
+            out.add(Level::Unknown, text).advise(
+                "If this lasts, check the firewall and the certificates, and that the other member listens at that URL.",
+            );
         }
     }
 }

@@ -227,6 +227,37 @@ fn what_will_fail_later_is_a_problem_now() {
 }
 
 #[test]
+fn a_missing_stream_is_reported_by_either_end_with_the_stored_url() {
+    let text = "c: the member has no connection with a at its stored peer URL http://a ";
+    expect(false, text, with_c(|c| checks(c).unconnected = vec![1]));
+
+    let mut beside_etcd = with_c(|c| checks(c).unreached_by = vec![2]);
+    let members = member(&mut healthy()[1]).members.clone();
+    beside_etcd
+        .answers
+        .insert("http://b".into(), ProbeResult::Etcd(Roster { cluster: 7, members }));
+    let text = "b: the member has no connection with c at its stored peer URL http://c ";
+    expect(false, text, beside_etcd);
+
+    // A member that is down has a finding of its own.
+    let down = silence(with_c(|c| checks(c).unconnected = vec![2]), "http://b");
+    assert!(!said(&down).1.contains("no connection"));
+}
+
+#[test]
+fn a_learner_needs_a_connection_only_with_the_leader() {
+    for (other, is_reported) in [(1, true), (2, false)] {
+        let survey = with_all(|status| {
+            member(status).members[2].is_learner = true;
+            if status.name == "c" {
+                checks(status).unconnected = vec![other];
+            }
+        });
+        assert_eq!(said(&survey).1.contains("no connection"), is_reported, "{other}");
+    }
+}
+
+#[test]
 fn load_and_early_warnings_leave_a_cluster_healthy() {
     expect(true, "a: the member is 6000 entries behind", with_c(|c| member(c).applied = 6008));
     expect(true, "80 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (85, Some(100))));

@@ -1,0 +1,77 @@
+package interop
+
+// A member that no other member can connect to. Raft still works, because that member opens its own connections.
+
+import (
+	"fmt"
+	"strings"
+	"syscall"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const unreachableLine = "handing over the leadership because no other voter can connect to this member"
+
+// listenElsewhere makes a member listen at another port than that of its stored peer URL, and returns the real URL.
+func (c *cluster) listenElsewhere(t *testing.T, i int) string {
+	url := fmt.Sprint("http://127.0.0.1:", freePort(t))
+	setFlag(c.members[i], "--listen-peer-urls", url)
+	return url
+}
+
+func TestUnreachableMemberHandsOverAndIsReported(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"etch", "etcd"} {
+		t.Run("beside "+program, func(t *testing.T) {
+			t.Parallel()
+			const odd = 2
+			c := newCluster(t, []string{program, program, "etch"}, "--unsafe-no-fsync")
+			route := "--peer-url=" + c.listenElsewhere(t, odd)
+			c.start(t)
+			c.lead(t, odd)
+			logs(t, c.members[odd].Log, unreachableLine)
+			c.awaitLeaderAmong(t, []int{0, 1})
+			var lease *clientv3.LeaseGrantResponse
+			client := c.client(t)
+			until(t, "a lease", func() (err error) { lease, err = client.Grant(timeout(), 600); return err })
+			for i := range c.members {
+				through := newClient(t, c.members[i])
+				until(t, "a renewal through "+c.name(i), func() error {
+					_, err := through.KeepAliveOnce(timeout(), lease.ID)
+					return err
+				})
+			}
+
+			clusterPrints(t, c, 1, "m0: the member has no connection with m2 at its stored peer URL "+c.peers[odd], "status", route)
+			metricIs(t, c.members[odd], "etch_cluster_healthy", "0")
+			setFlag(c.members[odd], "--listen-peer-urls", c.peers[odd])
+			c.exchange(t, odd, "etch")
+			clusterPrints(t, c, 0, "leader", "status", "--peer-url="+c.peers[odd])
+			metricIs(t, c.members[odd], "etch_cluster_healthy", "1")
+		})
+	}
+}
+
+func TestRestartsOfFollowersCauseNoHandover(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etcd"}, "--unsafe-no-fsync")
+	c.lead(t, 0)
+	for _, signal := range []syscall.Signal{syscall.SIGKILL, syscall.SIGTERM} {
+		followers := c.members[1:]
+		for _, s := range followers {
+			s.Stop(t, signal)
+		}
+		for _, s := range followers {
+			s.Launch(t)
+		}
+		c.ready(t, 1)
+		c.ready(t, 2)
+		c.agree(t)
+	}
+	for _, s := range c.members {
+		if strings.Contains(s.Log.String(), unreachableLine) {
+			t.Errorf("a needless handover:\n%s", s.Log.Tail())
+		}
+	}
+}
