@@ -221,7 +221,7 @@ test('all is well only while the member answers', async (t) => {
   await done();
 });
 
-test('the overview shows all members, one that is behind, a restart, and a lost leader', async () => {
+test('the overview shows all members, one that is down, a restart, and a lost leader', async () => {
   const { page, done } = await open('');
   await logIn(page, 'root', 'r');
   const health = page.locator('#health');
@@ -232,10 +232,15 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
   await row('db3')
     .getByText(/^etch \d/)
     .waitFor();
-  await row('db3').getByText('of 4 GB').waitFor();
+  const more = page.getByText('Addresses, memory and checks');
+  const details = page.getByRole('table', { name: 'Addresses and checks' }).getByRole('row', { name: 'db3' });
+  await more.click();
+  await details.getByText('of 4 GB').waitFor();
   for (const title of ['Scrubbed', 'Compared']) {
-    await row('db3').locator(`[data-title=${title}]`).getByText(/\d:\d/).waitFor();
+    await details.locator(`[data-title=${title}]`).getByText(/\d:\d/).waitFor();
   }
+  await look(page, 'member-details');
+  await more.click();
   await row('db3').getByText(/\d\/s/).waitFor();
   await page
     .getByRole('table', { name: 'Slow requests' })
@@ -255,11 +260,8 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
   first.ctl(ROOT, '--command-timeout=30s', 'put', 'missed', 'x');
   await health.getByText(`${name} is down. The cluster works, but cannot lose another member.`).waitFor();
   await row(name).locator('[data-title=State]').getByText('Down').waitFor();
-  await row(name)
-    .locator('[data-title=Lag]')
-    .getByText(/^[1-9]/)
-    .waitFor();
-  await look(page, 'behind');
+  assert.equal(await row(name).locator('[data-title=Lag]').textContent(), '–');
+  await look(page, 'down');
   await behind.kill();
   await behind.run();
   await events.getByText(`${name} has restarted.`).waitFor();
@@ -268,7 +270,7 @@ test('the overview shows all members, one that is behind, a restart, and a lost 
   await Promise.all([behind.kill(), other.kill()]);
   await events.getByText('The leader was lost.').first().waitFor();
   await page.getByRole('link', { name: 'Keys', exact: true }).click();
-  await health.getByText(/^db2 and db3 are down\. .*There is no leader/).waitFor();
+  await health.getByText(/^db2 and db3 are down\. There is no leader/).waitFor();
   assert.match(await health.locator('.emergency').innerText(), /Start or reconnect the others/);
   await look(page, 'no-leader');
   await page.getByRole('button', { name: 'Log out' }).click();

@@ -111,6 +111,8 @@ test('a restored store shows its number of keys, and its revision in one line on
     return number.getClientRects().length;
   });
   assert.equal(lines, 1);
+  const revision = await fact('Revision').evaluate((value) => value.firstChild?.textContent);
+  assert.equal(alone.ctl('get', 'a', `--rev=${revision}`, '--print-value-only'), 'x\n');
   const largest = page.getByRole('table', { name: 'Largest prefixes' });
   assert.equal(await largest.locator('[data-title=Keys]').textContent(), '1');
   await look(page, 'restored');

@@ -8,6 +8,7 @@ import { chromium } from 'playwright-core';
 /** @typedef {import('./server.js').Server} Server */
 
 const PHONE = { width: 390, height: 800 };
+const HALF_SCREEN = { width: 800, height: 800 };
 /** Pictures of the views are left here, to be looked at. */
 const PICTURES = process.env.CONSOLE_PICTURES;
 
@@ -61,7 +62,7 @@ export async function logIn(page, name, password) {
 }
 
 /**
- * Checks that a page fits a phone and has a dark form, and takes its pictures.
+ * Checks that a page fits a phone and half a screen, and has a dark form, and takes its pictures.
  * @param {Page} page
  * @param {string} name
  */
@@ -71,8 +72,15 @@ export async function look(page, name) {
   await page.waitForFunction((width) => document.documentElement.scrollWidth <= width, PHONE.width);
   assert.equal(await page.evaluate(() => getComputedStyle(document.body).backgroundColor), 'rgb(20, 24, 28)');
   await picture(page, `${name}-phone-dark`);
-  await page.setViewportSize({ width: 1280, height: 800 });
+  await page.setViewportSize(HALF_SCREEN);
   await page.emulateMedia({ colorScheme: 'light' });
+  await page.waitForFunction(() =>
+    [document.documentElement, ...document.querySelectorAll('.members')].every(
+      (element) => element.scrollWidth <= element.clientWidth,
+    ),
+  );
+  await picture(page, `${name}-800`);
+  await page.setViewportSize({ width: 1280, height: 800 });
   await picture(page, name);
 }
 

@@ -68,7 +68,7 @@ export function replicaCard(replicas) {
     h('div', {}, h('b', {}, visible(replica.name)), h('small', {}, visible(replica.client_urls.join(' · ')))),
     visible(replica.source),
     visible(replica.version),
-    replica.revision > 0 ? count(replica.revision) : 'copying',
+    replica.revision > 0 ? String(replica.revision) : 'copying',
     count(replica.lag_entries),
     millis(replica.lag_ms),
   ]);
@@ -78,37 +78,46 @@ export function replicaCard(replicas) {
 
 /** @param {Member[]} members */
 export function memberTable(members) {
-  const hasCertificates = members.some(({ vitals }) => vitals?.certificate);
   const columns = [
     ...['Name', 'State', 'Role', 'Program'].map((title) => ({ title })),
-    ...['Lag', 'Size', 'Sync time', 'Requests', 'Memory', 'Up for'].map((title) => ({ title, kind: NUMBER })),
-    ...['Scrubbed', 'Compared'].map((title) => ({ title, kind: NUMBER })),
-    ...(hasCertificates ? [{ title: 'Certificate until', kind: NUMBER }] : []),
+    ...['Lag', 'Size', 'Sync time', 'Requests'].map((title) => ({ title, kind: NUMBER })),
   ];
   const rows = members.map((member) => {
-    const { state, role, program, reason, vitals } = member;
-    const address = [member.id, ...member.clientUrls, member.peerUrl].filter(Boolean).join(' · ');
+    const { state, role, program, reason } = member;
     return [
-      h(
-        'div',
-        {},
-        h('b', {}, visible(member.name)),
-        member.isSelf && ' (this member)',
-        h('small', {}, visible(address)),
-      ),
+      h('div', { class: 'wrap' }, h('b', {}, visible(member.name)), member.isSelf && ' (this member)'),
       h(
         'div',
         { title: program ? null : reason },
         h('span', { class: state === 'Working' ? null : 'bad' }, state),
-        program && reason && h('small', {}, ...withCode(visible(reason))),
+        program && reason && h('small', { class: 'wrap' }, ...withCode(visible(reason))),
       ),
       role[0].toUpperCase() + role.slice(1),
       program ? visible(`${program} ${member.version ?? ''}`) : '–',
-      // The lag of a member that is down is only a lower bound.
-      known(program ? member.lag : member.lag || null, count),
+      known(member.lag, count),
       known(member.size, bytes),
       known(member.syncMs, millis),
       known(member.load, rate),
+    ];
+  });
+  return table('Members', columns, rows);
+}
+
+/**
+ * The columns that are rarely needed.
+ * @param {Member[]} members
+ */
+export function memberDetails(members) {
+  const hasCertificates = members.some(({ vitals }) => vitals?.certificate);
+  const columns = [
+    { title: 'Name' },
+    ...['Memory', 'Up for', 'Scrubbed', 'Compared'].map((title) => ({ title, kind: NUMBER })),
+    ...(hasCertificates ? [{ title: 'Certificate until', kind: NUMBER }] : []),
+  ];
+  const rows = members.map(({ name, id, clientUrls, peerUrl, vitals, integrity }) => {
+    const address = [id, ...clientUrls, peerUrl].filter(Boolean).join(' · ');
+    return [
+      h('div', { class: 'wrap' }, h('b', {}, visible(name)), h('small', {}, visible(address))),
       h(
         'div',
         {},
@@ -116,11 +125,11 @@ export function memberTable(members) {
         vitals?.memoryLimit && h('small', {}, `of ${bytes(vitals.memoryLimit)}`),
       ),
       known(vitals?.uptimeMs, ago),
-      ...checks(member.integrity),
+      ...checks(integrity),
       known(vitals?.certificate?.expires, (time) => new Date(time).toISOString().slice(0, 10)),
     ];
   });
-  return table('Members', columns, rows);
+  return table('Addresses and checks', columns, rows);
 }
 
 /**

@@ -4,7 +4,10 @@ const numbers = new Intl.NumberFormat('en');
 // Powers of 1000, as etchctl and etcdctl print sizes.
 const UNITS = ['B', 'kB', 'MB', 'GB', 'TB'];
 
-/** @param {number | string} value */
+/**
+ * A number with commas. Not for revisions, which people paste into commands.
+ * @param {number | string} value
+ */
 export const count = (value) => numbers.format(Number(value));
 
 /**

@@ -3,7 +3,7 @@
 import { call, post } from './api.js';
 import { fromBase64, show, toBase64 } from './bytes.js';
 import { confirm, h, problem, replace, table } from './dom.js';
-import { bytes, count } from './format.js';
+import { bytes } from './format.js';
 import { difference, valueCard } from './value.js';
 
 /** @typedef {{ revision: number, version: number | null, size: number | null }} Version `null` for a deletion */
@@ -33,7 +33,7 @@ export function keyHistory(key, signal, putBack) {
     // There may have been a compaction since the list was read.
     const page = await post('/api/versions', { key: toBase64(key), until: revision }, signal);
     if (page.versions[0]?.revision !== revision) {
-      throw new Error(`The version of revision ${count(revision)} is compacted.`);
+      throw new Error(`The version of revision ${revision} is compacted.`);
     }
     // The oldest version may have been written before the compact revision.
     const request = { key: toBase64(key), revision: Math.max(revision, page.compactRevision), serializable: true };
@@ -43,13 +43,13 @@ export function keyHistory(key, signal, putBack) {
   const showValue = /** @param {number} revision */ async (revision) => {
     const value = await read(revision);
     const write = async () => {
-      if (await confirm(`Put back the value of revision ${count(revision)}?`, show(key), 'Put back')) {
+      if (await confirm(`Put back the value of revision ${revision}?`, show(key), 'Put back')) {
         await putBack?.(value).then(() => replace(detail), fail);
       }
     };
     replace(
       detail,
-      h('h3', {}, `The value of revision ${count(revision)}`),
+      h('h3', {}, `The value of revision ${revision}`),
       valueCard(key, fromBase64(value), { form: '', reveal: false }),
       putBack && h('button', { type: 'button', onclick: write }, 'Put back'),
     );
@@ -58,7 +58,7 @@ export function keyHistory(key, signal, putBack) {
     event.preventDefault();
     const [a, b] = [Number(from.value), Number(to.value)];
     Promise.all([read(a), read(b)]).then(([before, value]) => {
-      replace(detail, h('h3', {}, `From revision ${count(a)} to ${count(b)}`), difference(key, before, value));
+      replace(detail, h('h3', {}, `From revision ${a} to ${b}`), difference(key, before, value));
     }, fail);
   };
   const draw = /** @param {boolean} hasMore */ (hasMore) => {
@@ -73,7 +73,7 @@ export function keyHistory(key, signal, putBack) {
     const rows = versions.map(({ revision, version, size }) => {
       const onclick = () => showValue(revision).catch(fail);
       const open = h('button', { type: 'button', onclick, 'data-focus': revision }, 'View');
-      return size === null ? [count(revision), 'deleted'] : [count(revision), version, bytes(size), open];
+      return size === null ? [String(revision), 'deleted'] : [String(revision), version, bytes(size), open];
     });
     const older = () => load((versions.at(-1)?.revision ?? 0) - 1).catch(fail);
     replace(
@@ -82,11 +82,11 @@ export function keyHistory(key, signal, putBack) {
       hasMore && h('button', { type: 'button', onclick: older, 'data-focus': 'older' }, 'Show older'),
       !hasMore &&
         compacted > 0 &&
-        h('p', { class: 'sum' }, `Versions that ended before revision ${count(compacted)} are compacted.`),
+        h('p', { class: 'sum' }, `Versions that ended before revision ${compacted} are compacted.`),
     );
     for (const [at, select] of [to, from].entries()) {
       const chosen = select.selectedIndex > at || (at === 1 && select.selectedIndex === 0) ? select.value : '';
-      replace(select, ...versions.map(({ revision }) => h('option', { value: revision }, count(revision))));
+      replace(select, ...versions.map(({ revision }) => h('option', { value: revision }, String(revision))));
       select.selectedIndex = Math.max(
         versions.findIndex(({ revision }) => String(revision) === chosen),
         -1,

@@ -132,8 +132,8 @@ function facts(kv) {
     { class: 'line' },
     fact('Size', bytes(fromBase64(kv.value).length)),
     fact('Version', count(kv.version)),
-    fact('Revision', count(kv.mod_revision)),
-    fact('Created at revision', count(kv.create_revision)),
+    fact('Revision', kv.mod_revision),
+    fact('Created at revision', kv.create_revision),
     fact('Lease', id === '0' ? 'none' : h('a', { href: leaseLink(id) }, id)),
   );
 }

@@ -226,10 +226,10 @@ async function follow(prefix, signal, place, load) {
       const name = h('a', { href: keyLink(key) }, show(key));
       const what = type === 'DELETE' ? 'deleted' : kv.version === '1' ? 'created' : 'changed';
       const [before, value] = [prev_kv && (prev_kv.value ?? ''), type === 'DELETE' ? undefined : (kv.value ?? '')];
-      const onclick = () => popUp(`${show(key)} at revision ${count(kv.mod_revision)}`, difference(key, before, value));
+      const onclick = () => popUp(`${show(key)} at revision ${kv.mod_revision}`, difference(key, before, value));
       const open = { type: 'button', class: 'key link', onclick, 'data-focus': `${kv.mod_revision} ${kv.key}` };
       const shown = h('button', open, preview(key, fromBase64(value ?? before)));
-      return [h('span', { class: 'key' }, name), what, shown, clock(time), count(kv.mod_revision)];
+      return [h('span', { class: 'key' }, name), what, shown, clock(time), kv.mod_revision];
     });
     const text = newest.length ? table('Changes', columns, cells) : h('p', {}, 'Changes appear here as they come.');
     replace(place, h('section', { class: 'card changes' }, h('h2', {}, 'Changes'), text));
@@ -309,7 +309,7 @@ function rowTable(prefix, rows, sizes, values) {
     { title: 'Name' },
     { title: 'Value' },
     { title: 'Keys', kind: number },
-    { title: 'Size', kind: number },
+    { title: 'Stored size', kind: number },
     { title: 'Version', kind: number },
     { title: 'Revision', kind: number },
   ];
@@ -326,7 +326,7 @@ function rowTable(prefix, rows, sizes, values) {
       keys && count(keys),
       sizes[at] > 0 && bytes(sizes[at]),
       kv && count(kv.version),
-      kv && count(kv.mod_revision),
+      kv?.mod_revision,
     ];
   });
   return table('Keys', columns, cells);

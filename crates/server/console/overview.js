@@ -3,7 +3,7 @@
 import { get, repeat } from './api.js';
 import { visible } from './bytes.js';
 import { Chart } from './chart.js';
-import { archiveCard, eventTable, memberTable, replicaCard, slowTable } from './cluster.js';
+import { archiveCard, eventTable, memberDetails, memberTable, replicaCard, slowTable } from './cluster.js';
 import { h, replace, svg } from './dom.js';
 import { bytes, count, counted, millis, rate } from './format.js';
 import { onCluster } from './health.js';
@@ -36,11 +36,13 @@ const PLOTS = [
  */
 export async function overview(view, signal) {
   const facts = h('dl', { class: 'facts' });
-  const members = h('div', { class: 'members' });
+  const [members, details] = [1, 2].map(() => h('div', { class: 'members' }));
+  const more = h('details', { class: 'more' }, h('summary', {}, 'Addresses, memory and checks'), details);
   const [replicas, archive, sizes] = [1, 2, 3].map(() => h('div', {}));
   const [events, slow] = [1, 2].map(() => h('div', { class: 'changes', tabindex: 0 }));
   onCluster(signal, (cluster) => {
     replace(members, memberTable(cluster.members));
+    replace(details, memberDetails(cluster.members));
     replace(replicas, replicaCard(cluster.replicas));
     replace(archive, archiveCard(cluster.members));
     replace(events, eventTable(cluster.events));
@@ -77,7 +79,7 @@ export async function overview(view, signal) {
   view.append(
     h('h1', { class: 'hidden' }, 'Overview'),
     facts,
-    card('Members', members),
+    card('Members', h('div', {}, members, more)),
     loadTitle,
     h('div', { class: 'charts' }, ...charts.map((chart) => chart.element)),
     h('h2', {}, 'Cluster'),
@@ -145,7 +147,7 @@ function numbers(overview) {
       !!quota && bar(share),
     ),
     fact('Keys', count(overview.keys), h('small', {}, counted(overview.leases, 'lease'))),
-    fact('Revision', count(overview.revision), h('small', {}, compacted(overview.compactRevision))),
+    fact('Revision', String(overview.revision), h('small', {}, compacted(overview.compactRevision))),
     fact(
       `Watchers on ${ownName(overview)}`,
       count(overview.watchers),
@@ -165,4 +167,4 @@ function bar(share) {
 }
 
 /** @param {number} revision */
-const compacted = (revision) => (revision > 0 ? `history from ${count(revision)}` : 'whole history');
+const compacted = (revision) => (revision > 0 ? `history from ${revision}` : 'whole history');

@@ -3,7 +3,7 @@
 import { post } from './api.js';
 import { fromBase64, show, toBase64 } from './bytes.js';
 import { h, problem, replace, table } from './dom.js';
-import { bytes, count, counted } from './format.js';
+import { bytes, counted } from './format.js';
 import { keyLink } from './links.js';
 
 /** The requests of one click. */
@@ -32,11 +32,11 @@ export function search(place, { ranges, part = new Uint8Array(), deleted = false
       at += after ? 0 : 1;
     }
     const number = /** @type {const} */ ('number');
-    const columns = [{ title: 'Name' }, { title: 'Size', kind: number }, { title: 'Revision', kind: number }];
+    const columns = [{ title: 'Name' }, { title: 'Stored size', kind: number }, { title: 'Revision', kind: number }];
     const rows = found.map(({ key, revision, size }) => [
       h('a', { class: 'key', href: keyLink(fromBase64(key)) }, show(fromBase64(key))),
       size === undefined ? 'deleted' : bytes(size),
-      count(revision),
+      String(revision),
     ]);
     const hasMore = at < ranges.length;
     const keys = counted(found.length, deleted ? 'deleted key' : 'key');

@@ -57,8 +57,8 @@ pub struct Line {
     pub version: Option<String>,
     /// What the member waits for, or why it does not answer.
     pub reason: Option<String>,
-    /// How many applied entries this member is behind the most advanced member, by its last known
-    /// index.
+    /// How many applied entries this member is behind the most advanced member. `None` if the
+    /// member has not reported its index in this poll.
     pub lag: Option<u64>,
     pub size: Option<u64>,
     /// Requests per second since the previous poll.
@@ -70,7 +70,7 @@ pub struct Line {
     pub has_synced: bool,
     pub vitals: Option<Vitals>,
     pub integrity: Option<Integrity>,
-    /// The last known applied index.
+    /// The applied index.
     #[serde(skip)]
     pub applied: Option<u64>,
 }
@@ -140,11 +140,7 @@ impl Cluster {
             }
         }
         let newest = lines.iter().filter_map(|line| line.applied).max().unwrap_or(0);
-        // An unresponsive member falls further behind during the poll, so compare it with the
-        // current applied index.
-        let now = member.view.applied().max(newest);
         for line in &mut lines {
-            let newest = if line.program.is_some() { newest } else { now };
             line.lag = line.applied.map(|applied| newest.saturating_sub(applied));
         }
         lines.sort_by(|a, b| a.name.cmp(&b.name));
@@ -221,9 +217,6 @@ async fn page<T: DeserializeOwned>(member: &Member, url: &str, path: &str) -> Op
 impl Line {
     /// Computes the request rate and the sync latency from the difference to the previous poll.
     fn compare(&mut self, old: &Line, member: &Member) {
-        if self.program.is_none() {
-            self.applied = old.applied;
-        }
         let (Some(now), Some(then)) = (&self.vitals, &old.vitals) else { return };
         let interval = now.uptime_ms.saturating_sub(then.uptime_ms);
         if now.started != then.started || !(1..MAX_RATE_INTERVAL_MS).contains(&interval) {

@@ -88,6 +88,9 @@ pub fn headline(lines: &[Line], findings: &[Finding]) -> Option<Finding> {
     if affected.is_empty() {
         return None;
     }
+    let spare = spare_voters(lines);
+    // Without a quorum, the last sentence says that there is no leader.
+    affected.retain(|line| spare.is_some() || line.state != Condition::Leaderless);
     affected.sort_by_key(|line| line.state);
     let sentence = |group: &[&Line]| {
         let names: Vec<String> = group.iter().map(|line| line.name.clone()).collect();
@@ -95,7 +98,6 @@ pub fn headline(lines: &[Line], findings: &[Finding]) -> Option<Finding> {
     };
     let mut text: Vec<String> =
         affected.chunk_by(|a, b| a.state == b.state).map(sentence).collect();
-    let spare = spare_voters(lines);
     text.push(match spare {
         _ if worst.is_emergency => worst.to_string(),
         None => "Too few voters work, so the cluster cannot accept writes.".into(),
@@ -119,7 +121,7 @@ fn spare_voters(lines: &[Line]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::Condition::{CatchingUp, Down, Working};
+    use super::Condition::{CatchingUp, Down, Leaderless, Working};
     use super::*;
 
     #[test]
@@ -129,7 +131,7 @@ mod tests {
                 name: format!("m{number}"),
                 state: *state,
                 is_voter: *state != CatchingUp,
-                is_in_contact: *state != Down,
+                is_in_contact: ![Down, Leaderless].contains(state),
                 ..Line::default()
             };
             let lines: Vec<Line> = states.iter().zip(1..).map(line).collect();
@@ -148,7 +150,7 @@ mod tests {
             "m1 is down. The cluster works, and can lose one more member."
         );
         assert_eq!(
-            text(&[Down, Down, Working], false),
+            text(&[Down, Down, Leaderless], false),
             "m1 and m2 are down. Too few voters work, so the cluster cannot accept writes."
         );
         assert_eq!(text(&[Down, Working, Working], true), "m1 is down. The quota is full.");
