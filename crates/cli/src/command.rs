@@ -230,11 +230,16 @@ impl Program {
         }
     }
 
+    /// Returns whether the program runs under one of etch's names, and not under the name of etcd's tool.
+    pub fn has_own_name(&self) -> bool {
+        !self.name.starts_with("etcd")
+    }
+
     /// Returns whether to print hints on standard error that etcd's tool does not print. When the
     /// program runs under the name of etcd's tool, hints appear only on a terminal, because scripts
     /// written for etcd may parse the last line.
     pub fn explains(&self) -> bool {
-        !self.name.starts_with("etcd") || stderr().is_terminal()
+        self.has_own_name() || stderr().is_terminal()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Parses a command line into its command, flags and positional arguments.
 
-use crate::command::Command;
+use crate::command::{Command, Program};
 use crate::flag::{Flag, usages};
 use crate::suggest;
 
@@ -171,13 +171,22 @@ pub(crate) fn child<'p>(command: &'p Command, word: &str) -> Option<&'p Command>
 }
 
 /// Builds the error for an unknown command, with suggestions of similar commands.
-pub(crate) fn unknown_command(word: &str, path: &str, command: &Command) -> UsageError {
+pub(crate) fn unknown_command(
+    program: &Program,
+    word: &str,
+    path: &str,
+    command: &Command,
+) -> UsageError {
     let mut text =
         format!("unknown command {} for {}", etch_gotext::quote(word), etch_gotext::quote(path));
+    // etcd's tools do not suggest `del` for `delete`.
+    let is_short_for_word = |name: &str| program.has_own_name() && word.starts_with(name);
     let near: Vec<&str> = command
         .children
         .iter()
-        .filter(|c| c.is_listed() && suggest::is_near(word, c.name()))
+        .filter(|c| {
+            c.is_listed() && (suggest::is_near(word, c.name()) || is_short_for_word(c.name()))
+        })
         .map(|c| c.name())
         .collect();
     if !near.is_empty() {

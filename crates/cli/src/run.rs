@@ -22,7 +22,7 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     }
     let found = find(&program.root, words);
     let path = help::path(&program, &found);
-    if let Err(UsageError { why, .. }) = check_name(&found, &path) {
+    if let Err(UsageError { why, .. }) = check_name(&program, &found, &path) {
         say(streams.err, &format!("Error: {why}\nRun '{path} --help' for usage.\n"));
         if program.repeats_errors {
             say(streams.err, &format!("Error: {why}\n"));
@@ -60,17 +60,18 @@ fn with_help_command(mut program: Program) -> Program {
     program
 }
 
-/// Refuses an unknown subcommand of the root command, or of a command group that exists only in
-/// etch. The groups that etcd has print their help and succeed instead, as in etcd.
-fn check_name(found: &Selection<'_>, path: &str) -> Result<(), UsageError> {
+/// Refuses an unknown subcommand. Under the name of etcd's tool, the command groups that etcd has
+/// print their help and succeed instead, as in etcd.
+fn check_name(program: &Program, found: &Selection<'_>, path: &str) -> Result<(), UsageError> {
     let command = found.command();
-    let is_strict = found.path.len() == 1 || command.own && command.run.is_none();
+    let is_strict =
+        found.path.len() == 1 || command.run.is_none() && (command.own || program.has_own_name());
     if !is_strict || command.children.is_empty() {
         return Ok(());
     }
     let plain = parse::without_flags(&found.rest, &found.flags());
     match plain.first().filter(|at| found.rest[**at] != "help") {
-        Some(at) => Err(parse::unknown_command(&found.rest[*at], path, command)),
+        Some(at) => Err(parse::unknown_command(program, &found.rest[*at], path, command)),
         None => Ok(()),
     }
 }
@@ -103,7 +104,7 @@ fn call(
     if found.path.len() == 2 && command.name() == "help" {
         return Ok(help_about(program, &matches.args, streams));
     }
-    check_args(command, path, &matches.args)?;
+    check_args(program, command, path, &matches.args)?;
     check_required(&matches)?;
     Ok(match run(&matches) {
         Ok(()) => 0,
@@ -125,7 +126,7 @@ fn call(
 fn help_about(program: &Program, topic: &[String], streams: &mut Streams<'_>) -> u8 {
     let found = find(&program.root, topic);
     let path = help::path(program, &found);
-    if check_name(&found, &path).is_ok() {
+    if check_name(program, &found, &path).is_ok() {
         say(streams.out, &help::help(program, &found));
         return 0;
     }
@@ -136,7 +137,12 @@ fn help_about(program: &Program, topic: &[String], streams: &mut Streams<'_>) ->
     0
 }
 
-fn check_args(command: &Command, path: &str, args: &[String]) -> Result<(), UsageError> {
+fn check_args(
+    program: &Program,
+    command: &Command,
+    path: &str,
+    args: &[String],
+) -> Result<(), UsageError> {
     let count = |want: usize| {
         let got = args.len();
         let text = || format!("accepts {want} arg(s), received {got}");
@@ -145,7 +151,7 @@ fn check_args(command: &Command, path: &str, args: &[String]) -> Result<(), Usag
     match command.args {
         Args::Any => Ok(()),
         Args::None => match args.first() {
-            Some(word) => Err(parse::unknown_command(word, path, command)),
+            Some(word) => Err(parse::unknown_command(program, word, path, command)),
             None => Ok(()),
         },
         Args::Exactly(want) => count(want),

@@ -13,7 +13,15 @@ pub fn is_near(word: &str, name: &str) -> bool {
 
 /// Returns the most likely correction of `word` among `names`, if any name is similar enough.
 pub fn nearest<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
-    names.into_iter().filter(|name| is_near(word, name)).min_by_key(|name| distance(word, name))
+    let is_similar = |name: &&str| is_near(word, name) && !is_another_word(word, name);
+    names.into_iter().filter(is_similar).min_by_key(|name| distance(word, name))
+}
+
+/// Returns whether `name` lacks at least half of the letters of `word`. Two edits can turn a short
+/// word into an unrelated word, such as `port` into `cors`.
+fn is_another_word(word: &str, name: &str) -> bool {
+    let lacking = word.to_lowercase().chars().filter(|letter| !name.contains(*letter)).count();
+    2 * lacking >= word.chars().count()
 }
 
 /// Returns the Levenshtein edit distance between two words.
@@ -44,5 +52,11 @@ mod tests {
         assert!(is_near("snapshto", "snapshot"));
         assert!(is_near("LEA", "lease"));
         assert!(!is_near("nosuch", "version"));
+    }
+
+    #[test]
+    fn a_short_word_is_not_corrected_to_an_unrelated_name() {
+        let found = ["port", "nmae", "core", "na"].map(|word| nearest(word, ["cors", "name"]));
+        assert_eq!(found, [None, Some("name"), Some("cors"), Some("name")]);
     }
 }

@@ -99,9 +99,20 @@ fn help_has_etcdctls_form() {
     for line in ["get --help", "-w json get -h", "help get", "ge --help"] {
         assert_eq!(call(line), (0, get.clone(), String::new()), "{line}");
     }
-    let (code, out, _) = call("lease nothing");
+    let (code, out, _) = call("lease");
     assert_eq!(code, 0);
     assert!(out.starts_with("Lease related commands\n\nUsage:\n  ctl lease [command]\n"), "{out}");
+}
+
+#[test]
+fn an_unknown_subcommand_fails_except_under_the_name_of_etcds_tool() {
+    let error = "Error: unknown command \"grand\" for \"ctl lease\"\n\nDid you mean this?\n\tgrant\n\n\
+                 Run 'ctl lease --help' for usage.\n";
+    assert_eq!(call("lease grand 5"), (1, String::new(), error.into()));
+    let as_etcdctl = |line| call_of(Program { name: "etcdctl", ..program() }, line);
+    assert_eq!(as_etcdctl("lease grand 5"), as_etcdctl("lease"));
+    assert!(!as_etcdctl("getting").2.contains("Did you mean"));
+    assert!(call("getting").2.contains("Did you mean this?\n\tget\n"));
 }
 
 #[test]

@@ -83,7 +83,7 @@ fn secrets_are_private_and_never_overwritten() {
     );
     dir.fails("certs add m1=https://127.0.0.12:1", "renew m1 --host 127.0.0.12");
     dir.fails("certs add --user m1", "is not for the user m1");
-    dir.fails("certs renew m1 m9", "certs/m9");
+    dir.fails("certs renew m1 m9", "certs/m9; the known names are m1, m2, m3, root, shop");
     assert_eq!(dir.read("certs/m1/member.crt"), cert);
     dir.succeeds("certs renew m1 --host 127.0.0.12", "Renewed m1.");
     dir.succeeds("certs renew", "Renewed m1, m2, m3, root, shop.");
@@ -211,6 +211,12 @@ fn mistakes_get_a_hint() {
         ("version", "`etch --version`?"),
         ("cert create", "`etch certs`?"),
         ("--name a --datadir b", "Did you mean --data-dir?"),
+        ("--port 1", "Did you mean --listen-client-urls?"),
+        ("--election-timeout 1s", "Did you mean --election-timeout=1000?"),
+        ("--name a --heartbeat-interval=50ms", "Did you mean --heartbeat-interval=50?"),
+        ("ctl delete a", "Did you mean this?\n\tdel\n"),
+        ("ctl endpoint heath", "Did you mean this?\n\thealth\n"),
+        ("utl snapshot verify broken.db", "unknown command \"verify\""),
         ("ctl get a --prefx", "Did you mean --prefix?"),
         ("ctl top --sort size --endpoints unix://none", "the choices are requests"),
         ("ETCHCTL_USER=a ctl get a --cert= --endpoints unix://none", "ETCHCTL_USER is ignored"),

@@ -138,13 +138,22 @@ fn renew(matches: &Matches) -> Result<()> {
     let new_days =
         Some(matches.number("days")).filter(|days| *days != 0).map(check_days).transpose()?;
     let store = Store::open(dir(matches))?;
-    let names = match matches.args.as_slice() {
-        [] => store::names(&store.dir)?,
-        names => names.to_vec(),
-    };
+    let known = store::names(&store.dir)?;
+    if known.is_empty() {
+        bail!("{} has no members or users", store.dir.display());
+    }
+    let names = if matches.args.is_empty() { &known } else { &matches.args };
     let mut renewed = Vec::new();
-    for name in &names {
+    for name in names {
         check_name(name)?;
+        if !known.contains(name) {
+            let path = store.dir.join(name);
+            bail!(
+                "there is no directory {}; the known names are {}",
+                path.display(),
+                known.join(", ")
+            );
+        }
         let Owner { kind, paths, cert: Certificate { mut subject, days, .. }, key } =
             store.owner(name)?;
         if kind == Kind::User && !hosts.is_empty() {
@@ -153,9 +162,6 @@ fn renew(matches: &Matches) -> Result<()> {
         subject.hosts.extend(hosts.clone());
         renewed
             .push((paths, store.authority.issue(kind, &subject, &key, new_days.unwrap_or(days))?));
-    }
-    if renewed.is_empty() {
-        bail!("{} has no members or users", store.dir.display());
     }
     renewed.iter().try_for_each(|(paths, cert)| store.write_certificates(paths, cert))?;
     say(&format!("Renewed {}. Copy their *.crt files to where they are used.", names.join(", ")))
