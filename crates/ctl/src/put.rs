@@ -71,7 +71,13 @@ pub fn request(
         }
         [key] if keeps_value => (key, Bytes::new()),
         [key] => (key, elsewhere().ok_or_else(|| bad_args(USAGE))?),
-        [key, value, ..] => (key, words::bytes(value)),
+        [key, value] => (key, words::bytes(value)),
+        [key, value, ..] => {
+            let shown = go::quote(words::bytes(key));
+            let what = format!("the words after the first word of the value of {shown}");
+            warn_of_ignored(matches, &what, "Put quotes around a value that has spaces.");
+            (key, words::bytes(value))
+        }
     };
     let lease = lease_id(matches.text("lease"))?;
     let mut put = etch_client::put(words::bytes(key), value);
@@ -88,6 +94,13 @@ pub fn request(
         put = put.ignore_lease();
     }
     Ok(put)
+}
+
+/// Warns that a part of the input is ignored. `etcdctl` ignores the same input without a message.
+pub fn warn_of_ignored(matches: &Matches, what: &str, advice: &str) {
+    if matches.program.has_own_name() {
+        eprintln!("Warning: ignoring {what}. {advice}");
+    }
 }
 
 /// Parses a hexadecimal lease ID.

@@ -1,7 +1,8 @@
 //! `txn`: reads comparisons and requests from standard input and sends them as one transaction.
 
-use std::io::{BufRead, IsTerminal as _, stdin};
+use std::io::{BufRead as _, BufReader, IsTerminal as _, StdinLock, stdin};
 
+use etch_cli::stdio::Blocking;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Compare, Comparison, Op};
 use etch_gotext as go;
@@ -51,14 +52,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("txn command does not accept argument"));
     }
     let ctl = Ctl::new(matches)?;
-    let mut input = Input { from: etch_cli::stdio::stdin(), has_ended: false };
+    let mut input = Input { from: BufReader::new(etch_cli::stdio::stdin()), has_ended: false };
     let interactive = matches.is_on("interactive");
     let prompt = |text: &str, has_ended: bool| match interactive && !has_ended {
         true => print(text.as_bytes()),
         false => Ok(()),
     };
     prompt("compares:\n", input.has_ended)?;
-    let compares = input.until_empty(comparison)?;
+    let compares = input.until_empty(|line| comparison(matches, line))?;
     prompt("success requests (get, put, del):\n", input.has_ended)?;
     let success = input.until_empty(|line| operation(matches, line))?;
     prompt("failure requests (get, put, del):\n", input.has_ended)?;
@@ -71,6 +72,10 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let cause = "the input has no request: the comparisons come first, then an empty line, then the requests";
         return Err(invalid("EOF").because(cause));
     }
+    if matches.program.has_own_name() && input.has_more() {
+        let advice = "Each empty line ends a block, so put only one between two blocks.";
+        put::warn_of_ignored(matches, "the input after the third block", advice);
+    }
     let answer = ctl.ask(async |client| {
         client.txn().when_all(compares).then_all(success).otherwise_all(failure).await
     })?;
@@ -78,12 +83,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 }
 
 /// The lines of a transaction.
-struct Input<R> {
-    from: R,
+struct Input {
+    from: BufReader<Blocking<StdinLock<'static>>>,
     has_ended: bool,
 }
 
-impl<R: BufRead> Input<R> {
+impl Input {
     /// Reads lines up to an empty one, or to the end of the input.
     fn until_empty<T>(
         &mut self,
@@ -100,6 +105,22 @@ impl<R: BufRead> Input<R> {
             }
         }
         Ok(items)
+    }
+
+    /// Whether more text has arrived in a file or pipe. Never waits, because the writer may keep a
+    /// pipe open until it has the result.
+    fn has_more(&mut self) -> bool {
+        if self.has_ended || stdin().is_terminal() {
+            return false;
+        }
+        let buffered = self.from.buffer();
+        if !buffered.trim_ascii().is_empty() {
+            return true;
+        }
+        let blank = buffered.len();
+        self.from.consume(blank);
+        rustix::io::ioctl_fionread(stdin()).is_ok_and(|waiting| waiting > 0)
+            && self.from.fill_buf().is_ok_and(|next| !next.trim_ascii().is_empty())
     }
 }
 
@@ -123,7 +144,12 @@ pub fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
         // The value cannot come from standard input, which carries the transaction itself.
         Ok(put::request(&again(put::flags())?, || None)?.into())
     } else if is("get") {
-        Ok(get::request(&again(get::flags())?)?.into())
+        let get = again(get::flags())?;
+        if get.args.len() > 2 {
+            let advice = "A get takes a key and the end of a range.";
+            put::warn_of_ignored(matches, "the words after the second key of a get", advice);
+        }
+        Ok(get::request(&get)?.into())
     } else if is("del") {
         Ok(del::request(&again(del::flags())?)?.into())
     } else {
@@ -132,19 +158,23 @@ pub fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
 }
 
 /// Parses a comparison line, such as `mod("key") > "0"`.
-pub fn comparison(line: &[u8]) -> Result<Comparison, Failure> {
+pub fn comparison(matches: &Matches, line: &[u8]) -> Result<Comparison, Failure> {
     let text = String::from_utf8_lossy(line);
     let Some(open) = line.iter().position(|b| *b == b'(') else {
         return Err(invalid(format!("malformed comparison: {text}")));
     };
     let target = String::from_utf8_lossy(&line[..open]);
     let scanned = Scanned::new(&line[open + 1..]);
-    let Scanned { key, operator, value, complete } = scanned;
+    let Scanned { key, operator, value, complete, has_rest } = scanned;
     if !complete {
         let key = go::quote(key);
         let value = go::quote(value);
         let got = format!("{target}({key}) {operator} {value}");
         return Err(invalid(format!("malformed comparison: {text}; got {got}")));
+    }
+    if has_rest {
+        let what = format!("the text after the comparison of {}", go::quote(&key));
+        put::warn_of_ignored(matches, &what, "Put each comparison on its own line.");
     }
     let request = || invalid(format!("invalid txn compare request: {text}"));
     let number = || go::parse_int(&String::from_utf8_lossy(&value), 10).map_err(|_| request());
@@ -186,6 +216,8 @@ struct Scanned {
     operator: String,
     value: Vec<u8>,
     complete: bool,
+    /// Whether text follows the value.
+    has_rest: bool,
 }
 
 impl Scanned {
@@ -196,8 +228,10 @@ impl Scanned {
         let Some(rest) = rest.strip_prefix(b")").and_then(past_spaces) else { return scanned };
         let end = rest.iter().position(|b| line::is_space(*b)).unwrap_or(rest.len());
         scanned.operator = String::from_utf8_lossy(&rest[..end]).into_owned();
-        let Some((value, _)) = past_spaces(&rest[end..]).and_then(quoted) else { return scanned };
-        Self { value, complete: true, ..scanned }
+        let Some((value, rest)) = past_spaces(&rest[end..]).and_then(quoted) else {
+            return scanned;
+        };
+        Self { value, complete: true, has_rest: !rest.is_empty(), ..scanned }
     }
 }
 
@@ -225,7 +259,8 @@ mod tests {
     use etch_client::{pb, txn};
 
     fn compared(line: &str) -> Result<pb::Compare, Failure> {
-        let comparison = comparison(line.as_bytes())?;
+        let matches = crate::words::tests::matches(Vec::new(), "").expect("right");
+        let comparison = comparison(&matches, line.as_bytes())?;
         Ok(txn().when(comparison).into_request().compare.remove(0))
     }
 

@@ -63,13 +63,15 @@ fn txn(input: &[u8]) {
 
 /// Whether a line is a comparison or a request.
 fn is_valid(line: &[u8]) -> bool {
-    let program = Rc::new(Program::new("etchctl", Command::parent("etchctl", "", Vec::new())));
+    // Under this name, the parsers print no warning about ignored words.
+    let program = Rc::new(Program::new("etcdctl", Command::parent("etcdctl", "", Vec::new())));
     let matches =
         Matches { path: String::new(), flags: Vec::new(), args: Vec::new(), dash: None, program };
     // `del` with two keys prints a warning and sleeps for two seconds.
     let may_sleep =
         fuzzing::split(line).is_ok_and(|words| words.len() > 2 && words[0].starts_with('d'));
-    fuzzing::comparison(line).is_ok() || !may_sleep && fuzzing::operation(&matches, line).is_ok()
+    fuzzing::comparison(&matches, line).is_ok()
+        || !may_sleep && fuzzing::operation(&matches, line).is_ok()
 }
 
 fn txn_seeds() -> Vec<Vec<u8>> {
