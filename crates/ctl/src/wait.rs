@@ -96,6 +96,8 @@ pub fn is_temporary(error: &Error) -> bool {
 pub struct Wait {
     began: Instant,
     timeout: Duration,
+    /// No cause is printed until this time after `began`.
+    quiet: Duration,
 }
 
 impl Wait {
@@ -108,12 +110,21 @@ impl Wait {
 
     /// Always retries until `--wait-timeout`, for commands that have no `--wait` flag.
     pub fn always(matches: &Matches) -> Self {
-        Self { began: Instant::now(), timeout: span(matches, "wait-timeout") }
+        Self {
+            began: Instant::now(),
+            timeout: span(matches, "wait-timeout"),
+            quiet: Duration::ZERO,
+        }
     }
 
     /// Returns a copy whose deadline is at most `time` from now.
     pub fn at_most(self, time: Duration) -> Self {
         Self { timeout: self.timeout.min(self.began.elapsed() + time), ..self }
+    }
+
+    /// Returns a copy that prints no cause for `time` from now, for steps that normally fail at first.
+    pub fn quiet_for(self, time: Duration) -> Self {
+        Self { quiet: self.began.elapsed() + time, ..self }
     }
 
     /// Whether attempts are repeated at all.
@@ -135,12 +146,14 @@ impl Wait {
             if !failed.is_temporary || left.is_zero() {
                 return Err(failed.give_up());
             }
-            let Failure { text, cause, .. } = failed.failure;
-            let why = if cause.is_empty() { text } else { cause };
-            for new in why.lines().filter(|line| !reported.lines().any(|old| old == *line)) {
-                eprintln!("Waiting: {new}");
+            if self.began.elapsed() >= self.quiet {
+                let Failure { text, cause, .. } = failed.failure;
+                let why = if cause.is_empty() { text } else { cause };
+                for new in why.lines().filter(|line| !reported.lines().any(|old| old == *line)) {
+                    eprintln!("Waiting: {new}");
+                }
+                reported = why;
             }
-            reported = why;
             std::thread::sleep(POLL_INTERVAL.min(left));
         }
     }

@@ -41,6 +41,10 @@ const MAX_UNANSWERED: u32 = 3;
 /// How long the members get to apply the last promotion and to make their own checks.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// For this time, the command does not print why the members of the new cluster do not vote yet. A
+/// normal start passes through several states that look like errors.
+const NORMAL_START: Duration = Duration::from_secs(20);
+
 /// Runs the `cluster init` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let mut query = query(matches)?;
@@ -93,6 +97,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             RequestedCluster { query, source: source.as_deref(), may_have_founded: unanswered > 0 };
         existing::check(&peers, wait, cluster, &wanted)?;
     }
+    let wait = if existing.is_none() { wait.quiet_for(NORMAL_START) } else { wait };
     let listed = survey.list.entries();
     match existing {
         Some(cluster) if unanswered == 0 => {
