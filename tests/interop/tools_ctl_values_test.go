@@ -185,7 +185,8 @@ func TestHistoryBesideEtcd(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
 	for _, step := range [][2]string{
-		{"history a", "no versions"},
+		{"history a", "no versions\n"},
+		{"history a --deleted", "no deleted keys\n"},
 		{"put a one", ""}, {"put b x", ""}, {"put a two", ""}, {"put b y", ""}, {"del a", ""}, {"put b z", ""},
 		{"history a", "6        -     -  (deleted)\n       4        2   3 B  two\n       2        1   3 B  one\n"},
 		{"history b --limit 1 -w json", `[{"key":"Yg==","create_revision":3,"mod_revision":7,"version":3,"value":"eg=="}]`},
@@ -193,10 +194,12 @@ func TestHistoryBesideEtcd(t *testing.T) {
 		{"history a --rev 2 --hex", `\x6f\x6e\x65`},
 		{"history a --diff 2 --rev 4", "-one\n+two\n"},
 		{"history a --diff 4", "-two\n"},
-		{"history a --rev 3", "no version of revision 3"},
+		{"history a --rev 3", "no version of revision 3\nCause: that revision did not change the key"},
 		{"history a --put-back 6", "has deleted the key"},
 		{"compaction 5 --physical", ""},
 		{"history a --rev 2", "or it is compacted"},
+		{"history a --rev 7", "no version of revision 7\n"},
+		{"history c", "no versions since the last compaction"},
 		{"history a --put-back 4", "OK"},
 		{"get a", "two"},
 		{"compaction 8 --physical", ""},

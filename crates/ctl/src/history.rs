@@ -75,16 +75,19 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             kept.truncate(limit.saturating_add(1));
         }
     };
-    let present = ctl
+    let (present, compacted) = ctl
         .run(read(&ctl.client.with_timeout(ctl.limit()), &key, ctl.limit(), keep))
         .map_err(failed)?;
     let view = decoded::view(matches);
     if is_list {
+        if kept.is_empty() && ctl.display.format != Format::Json {
+            return Err(nothing_found("the key has no versions", compacted));
+        }
         return list(ctl.display.format, kept.make_contiguous(), limit, view);
     }
     let version = |revision: i64| {
-        let why = format!("the key has no version of revision {revision}, or it is compacted");
-        kept.iter().find(|kv| kv.mod_revision == revision).ok_or(Failure::new(exit::ERROR, why))
+        let found = kept.iter().find(|kv| kv.mod_revision == revision);
+        found.ok_or_else(|| no_version(revision, compacted))
     };
     let value = |revision: i64| match version(revision)? {
         kv if is_deletion(kv) => {
@@ -102,6 +105,24 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let [old, new] = [Some(version(diff)?), new]
         .map(|kv| kv.filter(|kv| !is_deletion(kv)).map(|kv| &kv.value[..]));
     print(view.diff(&key, old, new).as_bytes())
+}
+
+/// Returns the failure for an empty list. `compacted` is the revision of the last compaction, or 0.
+fn nothing_found(text: &str, compacted: i64) -> Failure {
+    let since = if compacted > 0 { " since the last compaction" } else { "" };
+    Failure::new(exit::ERROR, format!("{text}{since}"))
+}
+
+/// Returns the failure for a revision that is not in the key's history.
+fn no_version(revision: i64, compacted: i64) -> Failure {
+    let text = format!("the key has no version of revision {revision}");
+    if (1..=compacted).contains(&revision) {
+        return Failure::new(exit::ERROR, format!("{text}, or it is compacted"));
+    }
+    Failure::new(exit::ERROR, text).because(
+        "that revision did not change the key; `history KEY` lists the revisions that did, and `get KEY --rev` \
+         reads the key at any revision",
+    )
 }
 
 fn is_hidden(kv: &KeyValue, view: View) -> bool {
@@ -127,12 +148,13 @@ fn print_value(display: Display, kv: &KeyValue, view: View, is_raw: bool) -> Res
     print(&out)
 }
 
-/// Returns the deletions of the keys with `prefix` that have not been recreated, newest first.
+/// Returns the deletions of the keys with `prefix` that have not been recreated, newest first, and
+/// the revision of the last compaction, or 0.
 async fn deletions(
     client: &Client,
     prefix: &[u8],
     limit: Duration,
-) -> Result<Vec<KeyValue>, Error> {
+) -> Result<(Vec<KeyValue>, i64), Error> {
     let last = client
         .get(prefix.to_vec())
         .prefix()
@@ -142,6 +164,7 @@ async fn deletions(
         .unwrap_or_default()
         .revision;
     let mut deleted = BTreeMap::new();
+    let mut compacted = 0;
     let mut next = 1;
     while next <= last {
         // Copy the key, because a `Bytes` slice would keep the whole response in memory.
@@ -161,7 +184,9 @@ async fn deletions(
         )
         .await
         {
-            Err(Error::Compacted { revision }) => (deleted, next) = (BTreeMap::new(), revision + 1),
+            Err(Error::Compacted { revision }) => {
+                (deleted, next, compacted) = (BTreeMap::new(), revision + 1, revision);
+            }
             other => other?,
         }
     }
@@ -174,18 +199,15 @@ async fn deletions(
         })
         .collect();
     deleted.sort_by_key(|kv| std::cmp::Reverse(kv.mod_revision));
-    Ok(deleted)
+    Ok((deleted, compacted))
 }
 
 fn list_deleted(ctl: &Ctl, prefix: &[u8], limit: usize) -> Result<(), Failure> {
-    let deleted = ctl
+    let (deleted, compacted) = ctl
         .run(deletions(&ctl.client.with_timeout(ctl.limit()), prefix, ctl.limit()))
         .map_err(failed)?;
     if deleted.is_empty() && ctl.display.format != Format::Json {
-        return Err(Failure::new(
-            exit::ERROR,
-            "the prefix has no deleted keys since the last compaction",
-        ));
+        return Err(nothing_found("the prefix has no deleted keys", compacted));
     }
     let row = |at: usize| vec![deleted[at].mod_revision.to_string(), visible(&deleted[at].key)];
     print_list(ctl.display.format, &deleted, limit, &["REVISION", "KEY"], row)
@@ -215,30 +237,31 @@ fn is_deletion(kv: &KeyValue) -> bool {
     kv.version == 0
 }
 
-/// Calls `each` for every uncompacted version of `key`, oldest first, and returns the current
-/// version. `limit` is the timeout for each response.
+/// Calls `each` for every uncompacted version of `key`, oldest first. Returns the current version,
+/// and the revision of the last compaction, or 0. `limit` is the timeout for each response.
 async fn read(
     client: &Client,
     key: &[u8],
     limit: Duration,
     mut each: impl FnMut(KeyValue),
-) -> Result<Option<KeyValue>, Error> {
+) -> Result<(Option<KeyValue>, i64), Error> {
     let mut response = client.get(key.to_vec()).await?;
     let present = response.kvs.pop();
     let last =
         present.as_ref().map_or(response.header.unwrap_or_default().revision, |kv| kv.mod_revision);
+    let mut compacted = 0;
     let mut next = 1;
     while next <= last {
         match watch(client, client.watch(key.to_vec()), &mut next, last, limit, &mut each).await {
             Err(Error::Compacted { revision }) => {
                 let base = client.get(key.to_vec()).rev(revision).await?.kvs.pop();
                 base.into_iter().filter(|kv| kv.mod_revision >= next).for_each(&mut each);
-                next = revision + 1;
+                (next, compacted) = (revision + 1, revision);
             }
             other => other?,
         }
     }
-    Ok(present)
+    Ok((present, compacted))
 }
 
 /// Returns `true` for etcd before 3.5.13, which can report progress for a watch that has not caught
@@ -291,9 +314,6 @@ async fn watch(
 fn list(format: Format, versions: &[KeyValue], limit: usize, view: View) -> Result<(), Failure> {
     if format == Format::Json && versions.iter().take(limit).any(|kv| is_hidden(kv, view)) {
         return Err(bad_args("`-w json` prints the data of this Secret: add --show-secrets"));
-    }
-    if versions.is_empty() && format != Format::Json {
-        return Err(Failure::new(exit::ERROR, "the key has no versions since the last compaction"));
     }
     let row = |at: usize| {
         let kv = &versions[at];
