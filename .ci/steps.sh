@@ -11,7 +11,7 @@ export CARGO_INCREMENTAL=0
 built=$target/debug
 export ETCH_BIN=$target/release/etch SCENARIOS_BIN=$built/examples/scenarios ETCH_PACKAGES=$target/packages
 
-go_flags=(-short -json -vet=off -count=1 -timeout 60m -seeds 2 -kills 60)
+go_flags=(-short -json -vet=off -seeds 2 -kills 60)
 
 # The tests of tests/interop that need the packaged image, and all tests that the step `interop` leaves to other steps.
 image_tests=(TestImage TestChart TestChartChanges TestCompose)
@@ -27,8 +27,6 @@ setup() {
 # Installs the tools, and restores the builds of other projects' code from the cache.
 prepare() {
   required setup setup
-  [ ! -x "$tools/etcd-3.4" ] || export ETCD_3_4_BIN=${ETCD_3_4_BIN:-$tools/etcd-3.4}
-  [ ! -x "$tools/etcdctl-3.4" ] || export ETCDCTL_3_4_BIN=${ETCDCTL_3_4_BIN:-$tools/etcdctl-3.4}
   .ci/cache restore release debug interop
 }
 
@@ -51,6 +49,10 @@ has_no_mutants() {
   [ -x "$ETCH_BIN" ] && ! grep -l ETCH_MUTANT "$ETCH_BIN"
 }
 
+need_xtask() {
+  required build-xtask cargo build --locked --workspace --bin xtask
+}
+
 # Builds all tests and test tools.
 need_workspace() {
   required build cargo build --locked --workspace --all-targets
@@ -62,28 +64,29 @@ need_rust_client() {
   save_after build-scenarios debug
 }
 
-# Builds etcd's programs.
+# Builds what all Go tests need: xtask, which starts them, and etcd's programs.
 go_builds() {
+  need_xtask
   has_passed go-builds || step go-builds go_only TestOldReleases
   save_after go-builds interop
 }
 
-# go_test FLAG...: the short form of tests/interop.
+# go_test PATTERN FLAG...: the short form of tests/interop.
 go_test() {
-  go -C tests/interop test . "${go_flags[@]}" "$@"
+  "$built/xtask" interop --etch "$ETCH_BIN" "$1" "${go_flags[@]}" "${@:2}"
 }
 
 # go_only 'TEST...' FLAG...: runs these tests, and fails the step if one of them is skipped or does not exist.
 go_only() {
   local name
   for name in $1; do must_run "^$name\$"; done
-  go_test -run "^(${1// /|})\$" "${@:2}"
+  go_test "^(${1// /|})\$" "${@:2}"
 }
 
 # interop TEST...: runs all tests of tests/interop but these and the separate tests.
 interop() {
   local skipped=("${separate_tests[@]}" "$@")
-  in_memory go_test -parallel 6 -skip "^($(IFS='|' && echo "${skipped[*]}"))\$"
+  in_memory go_test '' -parallel 6 -skip "^($(IFS='|' && echo "${skipped[*]}"))\$"
 }
 
 # Many servers run at once, and a disk that is busy with one makes the others hold elections. So their directories are

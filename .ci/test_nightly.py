@@ -1,4 +1,4 @@
-"""Tests of .ci/nightly and of the step runner, in a made-up checkout in which cargo and go are shell scripts."""
+"""Tests of .ci/nightly and of the step runner, in a made-up checkout in which cargo and xtask are shell scripts."""
 
 import re
 import shutil
@@ -9,13 +9,13 @@ import unittest
 from pathlib import Path
 
 CI = Path(__file__).resolve().parent
-TOOLS = ['npm', 'chromium', 'promtool', 'ip', 'nft', 'busybox', 'script', 'etcd-3.4', 'etcdctl-3.4', 'rustc', 'cc']
+TOOLS = ['npm', 'chromium', 'promtool', 'ip', 'nft', 'busybox', 'script', 'etcd-3.4', 'etcdctl-3.4', 'rustc', 'cc', 'go']
 STAND_INS = {
     'cargo': '''echo "cargo $* in ${PWD##*/}" >>"$HOME/calls"
         [ "$1" = build ] || exit 0
-        [ -z "$BUILD_FAILS" ] && install -D /bin/true target/release/etch''',
-    # Each test that -run names passes, unless it is RENAMED.
-    'go': r'''for name in $(echo "$*" | sed -n 's/.*-run ^(\(.*\))\$.*/\1/p; s/.*-skip.*/TestOther/p' | tr '|' ' '); do
+        [ -z "$BUILD_FAILS" ] && install -D /bin/true target/release/etch && install -Dt target/debug ~/bin/xtask''',
+    # `xtask interop --etch PATH PATTERN`: each test that the pattern names passes, unless it is RENAMED.
+    'xtask': r'''for name in $(echo "${4:-TestOther}" | tr '^(|)$' ' '); do
           [ "$name" = "$RENAMED" ] || echo '{"Time":"","Action":"pass","Test":"'$name'"}'
         done''',
     'git': '[ "$1" != archive ] || tar -c -T /dev/null',
@@ -69,6 +69,7 @@ class Nightly(unittest.TestCase):
             self.assertIn(f'failed steps: {step}\n', output)
 
     def test_only_the_selected_steps_run_and_each_must_exist(self):
-        status, output = self.nightly(ETCH_CI_STEPS='carried')
-        self.assertEqual((status, re.findall(r'^== (\S+)$', output, re.MULTILINE)), (0, ['carried']), output)
+        status, output = self.nightly(ETCH_CI_STEPS='build-xtask carried')
+        steps = re.findall(r'^== (\S+)$', output, re.MULTILINE)
+        self.assertEqual((status, steps), (0, ['build-xtask', 'carried']), output)
         self.assertEqual(self.nightly('embedding', ETCH_CI_STEPS='carried')[0], 1)

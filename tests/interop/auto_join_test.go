@@ -283,7 +283,7 @@ func (r *repairRounds) run(t *testing.T) {
 
 // TestAutoJoinRepairs damages or wipes the data of members under load. For a long run:
 //
-//	go test -run 'TestAutoJoinRepairs$' -v -timeout 1h -parallel 8 -faults 1000 -repair-clusters 8 .
+//	cargo xtask interop --release 'TestAutoJoinRepairs$' -v -parallel 8 -faults 1000 -repair-clusters 8
 func TestAutoJoinRepairs(t *testing.T) {
 	t.Parallel()
 	r := &repairRounds{counts: map[string]int{}}

@@ -202,9 +202,8 @@ func rustProgram(t testing.TB) string {
 		target = filepath.Join(root, "target")
 	}
 	buildScenarios.Do(func() {
-		// All of the workspace at once, as `cargo test --workspace` builds it: a build of this
-		// alone would compile its dependencies anew, for another set of features.
-		cmd := exec.Command("cargo", "build", "--quiet", "--workspace", "--all-targets")
+		// With --workspace, the features are those of the Rust tests, so both share one build.
+		cmd := exec.Command("cargo", "build", "--quiet", "--workspace", "--example", "scenarios")
 		cmd.Dir = root
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Fatalf("cargo build: %v\n%s", err, out)

@@ -3,7 +3,7 @@ package interop
 // Clients increment counters through the followers while the leader is killed and frozen. The short form checks the counts.
 // The measurement compares etch with etcd:
 //
-//	ETCH_MEASURE=1 go test -run 'TestCountersInFailovers$' -v -timeout 30m .
+//	ETCH_MEASURE=1 cargo xtask interop --release 'TestCountersInFailovers$' -v
 
 import (
 	"context"

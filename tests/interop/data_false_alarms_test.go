@@ -133,7 +133,7 @@ func (r *sharedDirectory) stop(t *testing.T, client *clientv3.Client, kills bool
 // TestNoFalseAlarm: in each round another program has the directory, and then etch. etch must never report damage.
 // For a long run:
 //
-//	ETCH_RELEASED_BIN=/usr/bin/etch go test -run TestNoFalseAlarm -v -timeout 1h -rounds 200 .
+//	ETCH_RELEASED_BIN=/usr/bin/etch cargo xtask interop --release TestNoFalseAlarm -v -rounds 200
 func TestNoFalseAlarm(t *testing.T) {
 	t.Parallel()
 	others, rounds := []string{oldEtcd(t, "3.5"), oldEtcd(t, "3.6"), "etcd"}, *roundsFlag

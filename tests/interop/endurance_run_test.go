@@ -2,7 +2,7 @@ package interop
 
 // The endurance test: whether answers stay right and resources stay level over hours. See docs/internals/testing.md.
 //
-//	go test -timeout 0 -run 'TestEndurance$' -v -endurance 2h .
+//	cargo xtask interop --release 'TestEndurance$' -v -timeout 0 -endurance 2h
 
 import (
 	"cmp"

@@ -2,7 +2,7 @@ package interop
 
 // The fleet test: what thousands of clients notice of maintenance and failures. See docs/internals/fleet.md.
 //
-//	ETCH_MEASURE=1 go test -count=1 -timeout 1h -run 'TestFleet$' -v .
+//	ETCH_MEASURE=1 cargo xtask interop --release 'TestFleet$' -v
 
 import (
 	"cmp"

@@ -33,6 +33,11 @@ func TestMain(m *testing.M) {
 }
 
 func findPrograms() error {
+	// A default could be an old build.
+	programs["etch"] = os.Getenv("ETCH_BIN")
+	if _, err := os.Stat(programs["etch"]); err != nil {
+		return fmt.Errorf("ETCH_BIN names no program; `cargo xtask interop` builds etch and runs these tests: %w", err)
+	}
 	root, err := filepath.Abs(filepath.Join("..", ".."))
 	if err != nil {
 		return err
@@ -44,13 +49,6 @@ func findPrograms() error {
 	// Programs are built in other directories than this one, too.
 	if target, err = filepath.Abs(target); err != nil {
 		return err
-	}
-	programs["etch"] = os.Getenv("ETCH_BIN")
-	if programs["etch"] == "" {
-		programs["etch"] = filepath.Join(target, "release", "etch")
-	}
-	if _, err := os.Stat(programs["etch"]); err != nil {
-		return fmt.Errorf("no etch to test (cargo build --bin etch --release makes it, ETCH_BIN names another): %w", err)
 	}
 	programs[releasedEtch] = os.Getenv("ETCH_RELEASED_BIN")
 	bin := filepath.Join(target, "interop", "bin")

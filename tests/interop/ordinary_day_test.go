@@ -2,7 +2,7 @@ package interop
 
 // The benchmark of an ordinary day: many quiet clients, and a few writes. See docs/reference/benchmarks.md.
 //
-//	ETCH_MEASURE=1 go test -count=1 -timeout 1h -run TestOrdinaryDay -v .
+//	ETCH_MEASURE=1 cargo xtask interop --release TestOrdinaryDay -v
 
 import (
 	"flag"

@@ -1,6 +1,8 @@
 package interop
 
-// Measures the CPU cost of distributed tracing: go test -run '^$' -bench Tracing -benchtime 25s
+// Measures the CPU cost of distributed tracing:
+//
+//	cargo xtask interop --release '^$' -bench Tracing -benchtime 25s
 
 import (
 	"flag"

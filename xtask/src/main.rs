@@ -5,6 +5,7 @@
 mod archive;
 mod bench;
 mod dist;
+mod interop;
 mod layers;
 mod lookups;
 mod mutants;
@@ -24,6 +25,7 @@ cargo xtask CHORE
 
   gate    what to run before a change is merged: lint, all Rust tests, loom, fuzz targets, simulator
   lint    format, tidy and clippy
+  interop builds etch and runs the Go tests against it; see `cargo xtask interop --help`
   dist    what is given to users: tarballs, a Debian package, container images; see
           `cargo xtask dist --help`
   release what the packages of all processors share: one image, the chart, checksums; see
@@ -56,6 +58,7 @@ fn main() -> ExitCode {
     let result = match chore.as_str() {
         "gate" => gate(&root),
         "lint" => lint(&root),
+        "interop" => interop::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
         "generate" => generate(&root),
         "tidy" => tidy::run(&root),
         "dist" => dist::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
@@ -122,15 +125,15 @@ fn lint(root: &Path) -> anyhow::Result<()> {
 /// these files write them.
 fn generate(root: &Path) -> anyhow::Result<()> {
     for args in [
-        ["-p", "etch-api", "--test", "generated"],
-        ["-p", "etch-config", "--lib", "page"],
-        ["-p", "etch-member", "--lib", "metrics::reference"],
-        ["-petch", "--bin", "etch", "reference"],
-        ["-petch-client", "--test", "it", "manual::the_"],
+        "test --workspace --test generated",
+        "unit etch-config page",
+        "unit etch-member metrics::reference",
+        "test --workspace --bin etch reference",
+        "test --workspace --test it manual::the_",
     ] {
-        let mut test = cargo_command(root, &["test"]);
-        test.args(args).env("ETCH_GENERATE", "1");
-        finish(test, &format!("cargo test {}", args.join(" ")))?;
+        let mut test = cargo_command(root, &[]);
+        test.args(args.split(' ')).env("ETCH_GENERATE", "1");
+        finish(test, &format!("cargo {args}"))?;
     }
     let alerts =
         (root.join("docs/monitoring/alerts.yaml"), root.join("packaging/chart/files/alerts.yaml"));
@@ -224,4 +227,30 @@ fn finish(mut command: Command, name: &str) -> anyhow::Result<()> {
     println!("xtask: {name}");
     let status = command.status().map_err(|e| anyhow!("{name} did not start: {e}"))?;
     if status.success() { Ok(()) } else { Err(anyhow!("{name} failed")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Returns each package that the selection needs, with its features.
+    fn features(selection: &str) -> BTreeSet<String> {
+        let mut tree = cargo_command(&root(), &["tree", "--locked", "--prefix=none"]);
+        tree.args(["--color=never", "--format={p} {f}"]).args(selection.split(' '));
+        let output = dist::command_output(&mut tree).unwrap();
+        output.lines().map(|line| line.trim_end_matches(" (*)").into()).collect()
+    }
+
+    #[test]
+    fn the_alias_unit_selects_the_features_of_the_workspace() {
+        let config = include_str!("../../.cargo/config.toml");
+        let packages = config
+            .lines()
+            .find_map(|line| line.strip_prefix("unit = \"test --lib ")?.strip_suffix(" -p\""));
+        let (alias, workspace) = (features(packages.unwrap()), features("--workspace"));
+        let others: Vec<_> = alias.difference(&workspace).collect();
+        assert!(others.is_empty(), "add the missing features to xtask/Cargo.toml: {others:#?}");
+    }
 }
