@@ -1,4 +1,4 @@
-# The slow checks, and new seeds. After a failure, the logs are kept as an artifact.
+# The slow checks, new advisories, and new seeds. After a failure, the logs are kept as an artifact.
 name: nightly
 
 on:
@@ -36,6 +36,16 @@ jobs:
         with:
           name: ${{ matrix.part }}
           command: .ci/nightly ${{ matrix.part }}
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: mamba-org/setup-micromamba@v2
+      - run: micromamba create -q -y -p "$RUNNER_TEMP/deny" -c conda-forge cargo-deny
+      - run: PATH=$PATH:$RUNNER_TEMP/deny/bin cargo deny --locked check advisories
 
   # A release calls this workflow too, but does not wait for this long search with new seeds.
   soak:

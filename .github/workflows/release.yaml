@@ -15,16 +15,6 @@ jobs:
   nightly:
     uses: ./.github/workflows/nightly.yaml
 
-  advisories:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - uses: mamba-org/setup-micromamba@v2
-      - run: micromamba create -q -y -p "$RUNNER_TEMP/deny" -c conda-forge cargo-deny
-      - run: PATH=$PATH:$RUNNER_TEMP/deny/bin cargo deny --locked check advisories
-
   dist:
     strategy:
       fail-fast: false
@@ -81,10 +71,9 @@ jobs:
 
   # Waits for macos, but makes the draft without the file for macOS if that job fails.
   release:
-    needs: [advisories, nightly, macos, test]
+    needs: [nightly, macos, test]
     if: >-
-      !cancelled() && needs.advisories.result == 'success' && needs.nightly.result == 'success' &&
-      needs.test.result == 'success'
+      !cancelled() && needs.nightly.result == 'success' && needs.test.result == 'success'
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:
