@@ -1,6 +1,9 @@
 //! Tests that the commands' memory use does not grow with the length of the WAL, nor with the
 //! number of keys beyond the limit for one pass.
 
+#[path = "../../../tests/fuzz/src/memory.rs"]
+mod memory;
+
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +16,6 @@ use etch_api::pb::raftpb::{Entry, HardState};
 use etch_disk::backend::{self, Backend as _, Batch, Bolt, Bucket};
 use etch_disk::fs::{Disk, RealDisk};
 use etch_disk::wal::{self, Wal};
-use etch_fuzz::memory::{self, Counting};
 use etch_state::members::Member;
 use etch_state::mvcc::Revision;
 use etch_state::mvcc::file_scan::{FileScan, LiveKeys, Row};
@@ -22,7 +24,7 @@ use prost::Message as _;
 use tempfile::TempDir;
 
 #[global_allocator]
-static MEMORY: Counting = Counting;
+static MEMORY: memory::Counting = memory::Counting;
 
 /// Bytes of an entry's value.
 const VALUE: usize = 4 << 10;

@@ -40,21 +40,13 @@ pub const TARGETS: &[Target] = &[
     targets::entries::TARGET,
     targets::entries::APPLY,
     targets::auth::TARGET,
-    #[cfg(feature = "server")]
     targets::jwt::TARGET,
-    #[cfg(feature = "server")]
     targets::feed::TARGET,
-    #[cfg(feature = "server")]
     targets::x509::TARGET,
-    #[cfg(feature = "server")]
     targets::config::FLAGS,
-    #[cfg(feature = "server")]
     targets::config::FILE,
-    #[cfg(feature = "server")]
     targets::config::ENV_FILE,
-    #[cfg(feature = "server")]
     targets::config::URLS,
-    #[cfg(feature = "server")]
     targets::port::HTTP1,
     targets::json::JSON,
     targets::json::SOCKET,
@@ -63,25 +55,15 @@ pub const TARGETS: &[Target] = &[
     targets::port::GRPC,
     targets::rpc_client::TARGET,
     targets::text::TARGET,
-    #[cfg(feature = "server")]
     targets::config::LIMITS,
-    #[cfg(feature = "server")]
     targets::config::DOCTOR,
-    #[cfg(feature = "server")]
     targets::net::ADDRESSES,
-    #[cfg(feature = "server")]
     targets::net::TUNNEL,
-    #[cfg(feature = "server")]
     targets::http_api::TARGET,
-    #[cfg(feature = "server")]
     targets::namespace::TARGET,
-    #[cfg(feature = "server")]
     targets::status::TARGET,
-    #[cfg(feature = "server")]
     targets::ctl::COMMANDS,
-    #[cfg(feature = "server")]
     targets::ctl::TXN,
-    #[cfg(feature = "server")]
     targets::v2::TARGET,
 ];
 

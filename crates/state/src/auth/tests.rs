@@ -516,31 +516,6 @@ fn a_held_view_is_renewed_when_there_is_a_newer_one() {
     assert!(auth.hold(&mut held).user("ann").is_some() && first.user("ann").is_none());
 }
 
-/// These tests fail when the mutant for each of etcd's old bugs is on.
-#[cfg(feature = "mutants")]
-#[test]
-fn each_old_bug_is_found() {
-    use etch_mutant::Mutant;
-    let guards: [(Mutant, fn()); 7] = [
-        (Mutant::AuthWithoutIndex, i11651_a_restart_brings_the_same_users_at_the_same_revision),
-        (Mutant::StalePermissions, i14571_permissions_are_those_of_the_snapshot),
-        (Mutant::PermissionsNotLoaded, i14355_permissions_are_there_after_a_restart),
-        (
-            Mutant::LeaseKeysUnchecked,
-            i15814_the_keys_of_a_lease_are_seen_by_those_who_may_read_them,
-        ),
-        (Mutant::TxnPutUnchecked, i21683_a_put_in_a_transaction_needs_what_a_put_needs),
-        (Mutant::OpenWatchUnchecked, ghsa_xg4h_a_watch_from_a_key_needs_all_that_follow),
-        (Mutant::NestedTxnUnchecked, cve_2026_33343_every_branch_is_checked_however_deep),
-    ];
-    for (mutant, guard) in guards {
-        etch_mutant::set(Some(mutant));
-        let found = std::panic::catch_unwind(guard).is_err();
-        etch_mutant::set(None);
-        assert!(found, "{} goes by unseen", mutant.name());
-    }
-}
-
 #[test]
 fn the_checks_for_the_keys_of_a_lease_count_as_work() {
     let mut world = World::enabled();

@@ -2,7 +2,6 @@
 //! server as a whole (`cargo xtask bench`). See `docs/reference/benchmarks.md`.
 
 mod backend;
-mod beside;
 mod growth;
 mod index;
 mod machine;
@@ -12,16 +11,13 @@ mod watch;
 
 use criterion::Criterion;
 
-/// `growth [N]` prints how cost grows up to N keys (ten million by default). `lmdb` compares the
-/// B+tree with LMDB. Other arguments go to Criterion.
+/// `growth [N]` prints how cost grows up to N keys (ten million by default).
+/// Other arguments go to Criterion.
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     if args.first().is_some_and(|arg| arg == "growth") {
         let most = args.get(1).and_then(|arg| arg.parse().ok());
         return growth::table(most.unwrap_or(10_000_000));
-    }
-    if args.first().is_some_and(|arg| arg == "lmdb") {
-        return beside::table();
     }
     let mut criterion = Criterion::default().configure_from_args();
     for part in [index::all, store::all, wal::all, backend::all, watch::all] {

@@ -1,23 +1,16 @@
 //! The fuzz targets, with one file for each kind of input.
 
 pub mod auth;
-#[cfg(feature = "server")]
 pub mod config;
-#[cfg(feature = "server")]
 pub mod ctl;
 pub mod db;
 pub mod entries;
 pub mod export;
-#[cfg(feature = "server")]
 pub mod feed;
-#[cfg(feature = "server")]
 pub mod http_api;
 pub mod json;
-#[cfg(feature = "server")]
 pub mod jwt;
-#[cfg(feature = "server")]
 pub mod namespace;
-#[cfg(feature = "server")]
 pub mod net;
 pub mod peer;
 pub mod port;
@@ -25,12 +18,9 @@ pub mod requests;
 pub mod rpc_client;
 pub mod segment;
 pub mod snap;
-#[cfg(feature = "server")]
 pub mod status;
 pub mod text;
-#[cfg(feature = "server")]
 pub mod v2;
 pub mod values;
 pub mod wal;
-#[cfg(feature = "server")]
 pub mod x509;

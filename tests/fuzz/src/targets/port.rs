@@ -9,7 +9,6 @@ use etch_rpc::{
     CallInfo, Code, Handler, Limits, LocalFuture, MessageStream, Peer, Protocol, Responder, Route,
     Stats, Status, StreamSender, serve_connection, sniff,
 };
-#[cfg(feature = "server")]
 use etch_transcode::{Http1Limits, serve_http1};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::task::LocalSet;
@@ -17,7 +16,6 @@ use tokio::task::LocalSet;
 use crate::{Bits, Target};
 
 /// The input is everything that a client sends on an HTTP/1.1 connection.
-#[cfg(feature = "server")]
 pub const HTTP1: Target = Target { name: "http1", run: http1, seeds: some_http1, memory: 8 << 20 };
 /// The input is everything that a client sends after the HTTP/2 preface.
 pub const HTTP2: Target =
@@ -109,9 +107,6 @@ async fn serve(io: DuplexStream) {
             let limits = Rc::new(Limits::default());
             serve_connection(io, Rc::new(Echo::default()), Peer::default(), limits).await;
         }
-        #[cfg(not(feature = "server"))]
-        _ => drop(io),
-        #[cfg(feature = "server")]
         _ => {
             let limits = Http1Limits::default();
             let echo = async |body| http::Response::new(body);
@@ -121,7 +116,6 @@ async fn serve(io: DuplexStream) {
     }
 }
 
-#[cfg(feature = "server")]
 fn http1(input: &[u8]) {
     talk(input);
 }
@@ -174,7 +168,6 @@ fn head(method: &str, encoding: &str) -> Vec<u8> {
     block
 }
 
-#[cfg(feature = "server")]
 fn some_http1() -> Vec<Vec<u8>> {
     [
         "GET /health HTTP/1.1\r\nHost: a\r\n\r\n",
