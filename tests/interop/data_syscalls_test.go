@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"sort"
 	"strconv"
 	"strings"
 	"sync"
@@ -127,7 +128,7 @@ func TestNonBlockingPipes(t *testing.T) {
 	fine(t, get.Wait())
 }
 
-// TestStartWithoutResources: with each limit of threads or files, a start either serves or exits.
+// TestStartWithoutResources: with a low limit of threads or files, a start either serves or exits.
 func TestStartWithoutResources(t *testing.T) {
 	t.Parallel()
 	for name, wrapper := range map[string]func(limit int) []string{
@@ -136,28 +137,33 @@ func TestStartWithoutResources(t *testing.T) {
 			return []string{installed(t, "strace"), "-D", "-qq", "-o", os.DevNull, "-e", fmt.Sprintf("inject=clone,clone3:error=EAGAIN:when=%d+", limit)}
 		},
 		"files": func(limit int) []string {
-			return []string{installed(t, "prlimit"), fmt.Sprintf("--nofile=%d", limit+8)}
+			return []string{installed(t, "prlimit"), fmt.Sprintf("--nofile=%d", limit)}
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := startServer(t, "etch", "--threads=1", "--heartbeat-interval=20", "--election-timeout=200")
 			s.Stop(t, syscall.SIGTERM)
-			for limit := 1; ; limit++ {
-				s.Wrapper = wrapper(limit)
+			// The search always tries the lowest limit that suffices and the one below, where the last resource is missing.
+			const limitMax = 63
+			lowest := sort.Search(limitMax, func(limit int) bool {
+				s.Wrapper = wrapper(limit + 1)
 				s.Launch(t)
 				select {
 				case <-s.exited:
-					continue
+					return false
 				case <-s.Log.Seen(readyLine):
 				case <-time.After(patience):
-					t.Fatalf("step %d: it neither serves nor exits\n%s", limit, s.Log.Tail())
+					t.Fatalf("%v: it neither serves nor exits\n%s", s.Wrapper, s.Log.Tail())
 				}
 				// After the stop, the log has all lines of the accept threads.
 				s.Stop(t, syscall.SIGTERM)
-				if limit == 1 || strings.Contains(s.Log.String(), "cannot listen") {
-					t.Errorf("step %d: it is ready\n%s", limit, s.Log.Tail())
+				if strings.Contains(s.Log.String(), "cannot listen") {
+					t.Errorf("%v: it is ready without a port\n%s", s.Wrapper, s.Log.Tail())
 				}
-				return
+				return true
+			})
+			if lowest == 0 || lowest == limitMax {
+				t.Errorf("the limit has no effect: %v\n%s", s.Wrapper, s.Log.Tail())
 			}
 		})
 	}
