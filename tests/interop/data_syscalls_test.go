@@ -157,7 +157,7 @@ func TestStartWithoutResources(t *testing.T) {
 				}
 				// After the stop, the log has all lines of the accept threads.
 				s.Stop(t, syscall.SIGTERM)
-				if strings.Contains(s.Log.String(), "cannot listen") {
+				if log := s.Log.String(); strings.Contains(log, "cannot listen") || strings.Contains(log, `"thread":"accept"`) {
 					t.Errorf("%v: it is ready without a port\n%s", s.Wrapper, s.Log.Tail())
 				}
 				return true
