@@ -3,6 +3,8 @@
 . "$(dirname "$0")/../server.sh"
 
 ln -s "$program" bin/etchctl
+# The tools warn of variables that they do not know.
+unset ETCDCTL_BIN ETCDCTL_3_4_BIN
 export ETCDCTL_ENDPOINTS=$endpoint
 serve --unsafe-no-fsync
 
