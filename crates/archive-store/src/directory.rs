@@ -60,7 +60,7 @@ impl Directory {
 
 impl Disk for Directory {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
-        let file = RealDisk::new().open(path, how)?;
+        let file = RealDisk::new().piecewise().open(path, how)?;
         if how == Open::Create {
             self.keep_owner(path);
         }

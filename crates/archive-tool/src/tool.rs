@@ -122,7 +122,7 @@ pub fn workspace_in(parent: PathBuf) -> Result<(TempDir, Workspace), Failure> {
         dir.map_err(|why| fail(format!("cannot write to {}: {}", parent.display(), why.kind())))?;
     remove_at_exit(dir.path());
     let path = dir.path().join("db");
-    Ok((dir, Workspace { disk: Arc::new(RealDisk::without_flush()), path }))
+    Ok((dir, Workspace { disk: Arc::new(RealDisk::without_flush().piecewise()), path }))
 }
 
 /// A [`Watcher`] that shows progress, and aborts the operation after a signal.

@@ -2,8 +2,8 @@
 //! and durable.
 
 use std::fs::{self, File, OpenOptions};
+use std::io;
 use std::io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use aws_lc_rs::digest::{self, SHA256};
 use etch_cli::progress::Progress;
 use etch_client::Snapshot;
 use etch_gotext as go;
+use etch_piecewise::Piecewise;
 use tokio::io::AsyncReadExt as _;
 
 /// The length in bytes of the SHA-256 digest at the end of a snapshot.
@@ -69,6 +70,7 @@ impl PartialFile {
     ) -> Result<u64, DownloadError> {
         let text = |e: io::Error| format!("could not write snapshot: {e}");
         let mut piece = vec![0; PIECE];
+        let writer = Piecewise::default();
         let mut size = 0;
         let mut checksum = Checksum::new();
         let mut progress: Option<Progress> = None;
@@ -79,7 +81,9 @@ impl PartialFile {
             if got == 0 {
                 break;
             }
-            self.file.write_all(&piece[..got]).map_err(|e| DownloadError::Disk(text(e)))?;
+            writer
+                .write_all(&self.file, &piece[..got])
+                .map_err(|e| DownloadError::Disk(text(e)))?;
             checksum.add(&piece[..got]);
             size += got as u64;
             let all = from.remaining() + size;

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, stdout};
 
 use etch_cli::progress::Progress;
-use etch_cli::{Command, Failure, Flag, Matches, print};
+use etch_cli::{Command, Failure, Flag, Matches, print, print_large};
 use etch_values::export;
 
 use crate::connect::Ctl;
@@ -63,10 +63,10 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         for kv in &kvs {
             lines += &export::line(&kv.key, &kv.value, kv.lease);
             if lines.len() >= BUFFER_BYTES {
-                print(std::mem::take(&mut lines).as_bytes())?;
+                print_large(std::mem::take(&mut lines).as_bytes())?;
             }
         }
-        print(lines.as_bytes())?;
+        print_large(lines.as_bytes())?;
         count += kvs.len() as u64;
         progress.iter_mut().for_each(|progress| progress.add(kvs.len() as u64));
     }

@@ -11,6 +11,7 @@ use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
 use etch_client::pb::response_op::Response;
 use etch_client::{Compare, Error, EtcdError, get, put};
+use etch_piecewise::Piecewise;
 use etch_values::export::{self, Record};
 
 use crate::connect::Ctl;
@@ -109,7 +110,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 /// Opens the input so that it can be read twice. A pipe or standard input is first copied to an
 /// unnamed temporary file.
 fn open(path: &str) -> io::Result<File> {
-    let mut pipe: Box<dyn io::Read> = match (path != "-").then(|| File::open(path)).transpose()? {
+    let pipe: Box<dyn io::Read> = match (path != "-").then(|| File::open(path)).transpose()? {
         Some(file)
             if file.metadata().map(|metadata| metadata.is_file() || metadata.is_dir())? =>
         {
@@ -118,11 +119,23 @@ fn open(path: &str) -> io::Result<File> {
         Some(pipe) => Box::new(pipe),
         None => Box::new(etch_cli::stdio::stdin()),
     };
-    let copy =
-        tempfile::tempfile().and_then(|mut copy| io::copy(&mut pipe, &mut copy).map(|_| copy));
-    copy.map_err(|why| {
+    copy_to_temporary_file(pipe).map_err(|why| {
         io::Error::other(format!("cannot copy it to a temporary file in $TMPDIR or /tmp: {why}"))
     })
+}
+
+fn copy_to_temporary_file(mut pipe: impl io::Read) -> io::Result<File> {
+    let copy = tempfile::tempfile()?;
+    let writer = Piecewise::default();
+    let mut buf = vec![0; 64 << 10];
+    loop {
+        match pipe.read(&mut buf) {
+            Ok(0) => return Ok(copy),
+            Ok(len) => writer.write_all(&copy, &buf[..len])?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 fn read(mut file: &File, mut each: impl FnMut(Record) -> anyhow::Result<()>) -> anyhow::Result<()> {

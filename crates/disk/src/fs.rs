@@ -77,12 +77,6 @@ pub trait File: Send + Sync {
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes what was written durable, with the length needed to read it back (fdatasync).
     fn sync(&self) -> io::Result<()>;
-    /// Writes the dirty pages of a range to the device and waits for them, so that a later sync has
-    /// less to do. This makes nothing durable, and is a no-op on some systems. Treat an error like
-    /// a failed sync.
-    fn write_back(&self, _offset: u64, _len: u64) -> io::Result<()> {
-        Ok(())
-    }
     /// Drops a synced range from the page cache. This is only a hint, and a no-op on some systems.
     fn evict(&self, _bytes: Range<u64>) {}
     /// Length in bytes.

@@ -22,9 +22,9 @@ const LOCK_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The advice shown when the database is locked.
 const LOCK_ADVICE: &str = "a server is probably running on it. Stop the server, or use a snapshot: `etchctl snapshot save FILE`";
 
-/// Returns the real file system.
+/// Returns the real file system. Its writes do not hold up a member that runs on the same disk.
 pub fn disk() -> Arc<dyn Disk> {
-    Arc::new(RealDisk::new())
+    Arc::new(RealDisk::new().piecewise())
 }
 
 /// `DATA-DIR/member/snap/db`.

@@ -9,6 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use etch_piecewise::Piecewise;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags};
 use rustix::io::Errno;
 
@@ -22,17 +23,24 @@ const INTERRUPTIONS: u32 = 10;
 #[derive(Clone, Copy, Debug)]
 pub struct RealDisk {
     flush: bool,
+    is_piecewise: bool,
 }
 
 impl RealDisk {
     /// Creates a disk whose syncs reach the device.
     pub fn new() -> Self {
-        Self { flush: true }
+        Self { flush: true, is_piecewise: false }
     }
 
     /// Creates a disk that ignores syncs. A crash of the machine may lose or tear any write.
     pub fn without_flush() -> Self {
-        Self { flush: false }
+        Self { flush: false, is_piecewise: false }
+    }
+
+    /// Makes the disk write its files back [piece by piece](etch_piecewise), even if it ignores
+    /// syncs. Use this for large files that may share a device with a running member's WAL.
+    pub fn piecewise(self) -> Self {
+        Self { is_piecewise: true, ..self }
     }
 }
 
@@ -50,7 +58,8 @@ impl Disk for RealDisk {
             .create_new(how == Open::Create)
             .mode(0o600)
             .open(path)?;
-        Ok(Arc::new(RealFile { file, flush: self.flush }))
+        let piecewise = self.is_piecewise.then(Piecewise::default);
+        Ok(Arc::new(RealFile { file, flush: self.flush, piecewise }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -116,6 +125,7 @@ pub fn exchange(one: &Path, other: &Path) -> io::Result<()> {
 struct RealFile {
     file: StdFile,
     flush: bool,
+    piecewise: Option<Piecewise>,
 }
 
 #[cfg(target_os = "linux")]
@@ -167,32 +177,14 @@ impl File for RealFile {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(buf, offset)
+        match &self.piecewise {
+            Some(piecewise) => piecewise.write_all_at(&self.file, buf, offset),
+            None => self.file.write_all_at(buf, offset),
+        }
     }
 
     fn sync(&self) -> io::Result<()> {
         if self.flush { self.file.sync_data() } else { Ok(()) }
-    }
-
-    #[cfg(target_os = "linux")]
-    #[allow(unsafe_code, reason = "rustix does not have this call")]
-    fn write_back(&self, offset: u64, len: u64) -> io::Result<()> {
-        use std::os::fd::AsRawFd as _;
-
-        let (true, Ok(offset), Ok(len)) = (self.flush, offset.try_into(), len.try_into()) else {
-            return Ok(());
-        };
-        // SAFETY: the call takes numbers and no memory, and the descriptor is open as long as `self` lives.
-        let call =
-            |flags| unsafe { libc::sync_file_range(self.file.as_raw_fd(), offset, len, flags) };
-        if call(libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER) == 0 {
-            return Ok(());
-        }
-        let error = io::Error::last_os_error();
-        // Ignore the error if the system call is unavailable. A call without flags is a no-op, so
-        // it fails only if a sandbox blocks it. Any other error must be returned: the kernel
-        // reports a failed write only once, so a later sync would succeed.
-        if error.kind() == io::ErrorKind::Unsupported || call(0) != 0 { Ok(()) } else { Err(error) }
     }
 
     #[cfg(target_os = "linux")]

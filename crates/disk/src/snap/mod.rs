@@ -209,6 +209,11 @@ impl Snapshotter {
         Ok(indexes)
     }
 
+    /// Returns the file system of the snapshot files.
+    pub fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
     /// Returns the directory of the snapshot files.
     pub fn dir(&self) -> &Path {
         &self.dir

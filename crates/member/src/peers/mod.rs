@@ -9,7 +9,6 @@ mod failures;
 pub mod frames;
 mod link;
 pub mod low_priority;
-mod piecewise;
 mod receive;
 mod received;
 pub mod replicas;

@@ -15,7 +15,6 @@ use etch_raft_transport::{InstallError, SnapshotBody};
 use tokio::sync::{mpsc, oneshot};
 
 use super::low_priority;
-use super::piecewise::Piecewise;
 use crate::background::BackgroundPool;
 use crate::inbox::{Command, Inbox, answer_channel};
 use crate::metrics::Metrics;
@@ -27,7 +26,7 @@ const QUEUED_PIECES_MAX: usize = 16;
 
 /// Receives snapshots.
 pub struct Receiver {
-    /// The file system.
+    /// The file system to which downloads are written. It should write them back piece by piece.
     pub disk: Arc<dyn Disk>,
     /// The directory of snapshots.
     pub snap_dir: PathBuf,
@@ -96,9 +95,11 @@ fn write(
     download: Download,
     mut pieces: mpsc::Receiver<io::Result<Bytes>>,
 ) -> io::Result<Download> {
-    let mut writer = Piecewise::new(download.file());
+    let mut offset = 0;
     while let Some(piece) = pieces.blocking_recv() {
-        writer.append(&piece?)?;
+        let piece = piece?;
+        download.file().write_at(&piece, offset)?;
+        offset += piece.len() as u64;
     }
     Ok(download)
 }

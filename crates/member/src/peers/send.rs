@@ -97,7 +97,7 @@ impl DatabaseStream {
 /// pins its pages and the file grows. So the rest is copied to a temporary file if that takes less space. It is copied
 /// only under back pressure, since a receiver that gets nothing for some seconds times out.
 fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<Bytes>>) {
-    let disk = RealDisk::new();
+    let disk = RealDisk::new().piecewise();
     let mut may_copy = true;
     let mut has_begun = false;
     while file.remaining() > 0 {

@@ -238,7 +238,7 @@ fn receiver(
     let installer =
         Installer::new(snapshots.clone(), backend.clone(), state.clone(), Arc::clone(origin));
     Receiver {
-        disk: Arc::clone(&startup.disk),
+        disk: settings::download_disk(startup.config),
         snap_dir: snap_dir.clone(),
         downloads: AtomicU64::new(0),
         threads: lifecycle.threads.clone(),

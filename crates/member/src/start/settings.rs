@@ -19,6 +19,11 @@ pub fn disk(config: &Config) -> Arc<dyn Disk> {
     Arc::new(if config.unsafe_no_fsync { RealDisk::without_flush() } else { RealDisk::new() })
 }
 
+/// The file system for databases that are received from other members.
+pub fn download_disk(config: &Config) -> Arc<dyn Disk> {
+    if config.unsafe_no_fsync { disk(config) } else { Arc::new(RealDisk::new().piecewise()) }
+}
+
 /// The paths of the member's files, and the options to open them with.
 pub fn recovery(config: &Config, memory: MemoryShares) -> anyhow::Result<Recovery> {
     let member_dir = Path::new(&config.data_dir).join("member");

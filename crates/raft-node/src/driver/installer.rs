@@ -128,6 +128,9 @@ impl Installer {
                 Ok(InstallStep::Named)
             }
             Stage::Named | Stage::Opened => {
+                // The file becomes the live database, whose commits must not be written back in
+                // pieces as the download was.
+                let disk = self.snapshots.disk();
                 let incoming = Incoming::open(disk, path, self.backend.clone(), &self.state)?;
                 self.origin.set(*sender, *index)?;
                 *stage = Stage::Opened;

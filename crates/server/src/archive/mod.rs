@@ -208,7 +208,7 @@ fn settings(config: &Config, server: &Shared) -> anyhow::Result<Settings> {
     Ok(Settings {
         identity: server.member.identity,
         url: config.archive.store.url.clone(),
-        disk: Arc::new(RealDisk::without_flush()),
+        disk: Arc::new(RealDisk::without_flush().piecewise()),
         wal_dir: files.wal_dir,
         work_dir: files.snap_dir,
         state: files.state,

@@ -152,7 +152,8 @@ async fn salvaged(net: &NetThreadState) -> Result<(DatabaseReader, Losses), Stat
         }
         // Startup deletes files whose names begin with `tmp`, so a crash leaves no garbage.
         let path = member.snap_dir.join(format!("tmp.salvage.{:x}", random()));
-        let copy = Bolt::open(Arc::new(RealDisk::without_flush()), &path, Options::default())?;
+        let copy =
+            Bolt::open(Arc::new(RealDisk::without_flush().piecewise()), &path, Options::default())?;
         std::fs::remove_file(&path)?;
         let losses = salvage::from_store(&member.store, copy.as_ref())?;
         Ok((DatabaseReader::new(copy), losses))
@@ -195,7 +196,7 @@ async fn copy_ahead(net: &NetThreadState, mut reader: Reader) -> Result<Reader, 
         if !has_room(&dir, reader.file.remaining()) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        reader.file.copy_rest(&RealDisk::new(), &dir)?;
+        reader.file.copy_rest(&RealDisk::new().piecewise(), &dir)?;
         reader.copy = Some(permit);
         Ok(reader)
     };

@@ -12,7 +12,7 @@ use etch_api::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
-use etch_cli::{Args, Command, Failure, Flag, Matches, print};
+use etch_cli::{Args, Command, Failure, Flag, Matches, print, print_large};
 use etch_state::State;
 use etch_state::mvcc::Paging;
 use etch_values::{View, export};
@@ -140,7 +140,7 @@ fn print_range(
     while let Some(chunk) = chunks.next_chunk(Paging::Wait).map_err(failed)? {
         let response =
             RangeResponse::decode(chunk.reply.into_bytes().map_err(failed)?).map_err(failed)?;
-        print(&response.kvs.iter().map(&mut show).collect::<Vec<_>>().concat())?;
+        print_large(&response.kvs.iter().map(&mut show).collect::<Vec<_>>().concat())?;
     }
     Ok(())
 }
