@@ -53,14 +53,23 @@ impl Writer {
         let expected = (batch.bytes() / self.page_size) as u64;
         let shrink = if let Moves::Shrink(pages) = moves { Some(pages) } else { None };
         self.space.begin(oldest, expected, shrink.is_some());
-        let moved = match moves {
+        let limit = shrink.and_then(|_| self.space.move_limit());
+        let mut moved = match moves {
             Moves::Backfill(pages) => self.plan_backfill(base, &mut work, pages as u64)?,
             // Move nothing in a damaged file: moving a damaged node would make every commit fail.
             Moves::Few if !base.shared.findings.is_empty() => 0,
             _ => self.plan_moves(base, &mut work, expected, shrink)?,
         };
         let mut buf = std::mem::take(&mut self.buf);
-        let result = self.write_pages(base, &work, &mut buf);
+        let mut result = self.write_pages(base, &work, &mut buf);
+        if result.is_ok() && limit.is_some_and(|page| self.space.has_taken_after(page)) {
+            // A move also rewrites other nodes, and one of them has not fitted. The batch of a
+            // shrink step is empty, so the commit only loses its moves.
+            self.space.rollback();
+            self.space.begin(oldest, expected, true);
+            moved = 0;
+            result = self.write_pages(base, &[], &mut buf);
+        }
         self.buf = buf;
         let (meta, pages) = result.inspect_err(|_| self.space.rollback())?;
         let mut flush = true;

@@ -9,7 +9,8 @@ use super::page::{BucketRoot, IS_BUCKET, MAX_DEPTH, Page, View, bucket_place, da
 use super::snapshot::Root;
 use super::tree::{Action, Op};
 
-/// A file with at most this many free pages is not worth shrinking.
+/// With at most this many free pages, only a small file is worth shrinking, and only as long as its
+/// last node fits into a free run.
 const FEW: u64 = 64;
 /// The minimum number of pages that an ordinary commit may move when it shrinks the file, however small its batch is.
 const PER_COMMIT: u64 = 8;
@@ -66,10 +67,11 @@ impl Writer {
             }
             before = head;
             let page = view.page(head)?;
-            if page.pages() > if asked.is_some() { FORCED_PAGES_MAX } else { 1 } {
+            if page.pages() > if asked.is_some() && free > FEW { FORCED_PAGES_MAX } else { 1 } {
                 match self.space.run_from(room, page.pages()).filter(|run| *run < head) {
                     // Reserve this run, so that the next large node looks for a different one.
                     Some(run) => room = run + page.pages(),
+                    None if free <= FEW => break,
                     None => {
                         passed_over += 1;
                         continue;
@@ -118,9 +120,15 @@ impl Writer {
 
 impl super::space::Space {
     /// Returns the number of unused pages up to which the file counts as fully shrunk: 2% of its
-    /// pages, but at least `FEW`.
+    /// pages, but at least `FEW`. For a small file, the number is a quarter of its pages.
     pub fn settled_share(&self) -> u64 {
-        FEW.max(self.high() / 50)
+        FEW.min(self.high() / 4).max(self.high() / 50)
+    }
+
+    /// Returns the page before which an explicit step must place all nodes, if few pages are free.
+    /// Each such step then shortens the file, so the steps come to an end.
+    pub fn move_limit(&self) -> Option<u64> {
+        self.last_head(self.high()).filter(|_| self.free_pages() <= FEW)
     }
 }
 

@@ -151,6 +151,11 @@ impl Space {
         start
     }
 
+    /// Returns whether the transaction has allocated a run that starts after `page`.
+    pub fn has_taken_after(&self, page: u64) -> bool {
+        self.taken.iter().any(|(start, _)| *start > page)
+    }
+
     /// The first free run of at least `want` pages.
     fn find(&mut self, want: u64) -> Option<(u64, u64)> {
         let class = want.ilog2() as usize;

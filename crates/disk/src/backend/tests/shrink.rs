@@ -58,6 +58,52 @@ fn i14685_after_a_mass_delete_the_file_is_near_what_it_holds() {
 }
 
 #[test]
+fn a_small_file_shrinks_too() {
+    let bolt = open(&MemDisk::new());
+    let mut batch = Batch::new();
+    for revision in 0..25_u8 {
+        batch.put(Bucket::Key, [revision], Bytes::from(vec![1; 4096]));
+        bolt.commit(&mut batch).unwrap();
+    }
+    (0..24_u8).for_each(|revision| batch.delete(Bucket::Key, [revision]));
+    bolt.commit(&mut batch).unwrap();
+    shrink_all(&bolt);
+    let size = bolt.file_size().unwrap();
+    assert!(size <= 2 * bolt.size_in_use(), "{size} for {}", bolt.size_in_use());
+}
+
+#[test]
+fn shrinking_a_small_file_ends_and_does_not_grow_it() {
+    for seed in 1..=400 {
+        let mut dice = Dice(seed);
+        let bolt = open(&MemDisk::new());
+        let mut model = Model::new();
+        let mut batch = Batch::new();
+        for key in 0..dice.roll(40) as u8 {
+            let bucket = [Bucket::Key, Bucket::Key, Bucket::Lease][dice.roll(3) as usize];
+            let longest = [300, 5_000, 5_000, 40_000][dice.roll(4) as usize];
+            let value = vec![key; dice.roll(longest) as usize];
+            batch.put(bucket, [key], Bytes::from(value.clone()));
+            model.insert((bucket, vec![key]), value);
+            if dice.roll(3) == 0 {
+                bolt.commit(&mut batch).unwrap();
+            }
+        }
+        bolt.commit(&mut batch).unwrap();
+        let kept = 2 + dice.roll(8) as usize;
+        delete(&bolt, &mut model, |i| i % kept != kept - 1);
+        let before = bolt.size();
+        // With more free pages, a step may move a node to the end of the file to make room.
+        if before - bolt.size_in_use() <= 64 * 4096 {
+            let pages = [1, 4, 256][dice.roll(3) as usize];
+            assert!((0..200).any(|_| !bolt.shrink(pages).unwrap().more), "seed {seed}");
+            assert!(bolt.size() <= before, "seed {seed}: {} after {before}", bolt.size());
+            assert_same(&bolt.snapshot(), &model);
+        }
+    }
+}
+
+#[test]
 fn the_file_is_cut_by_many_pages_at_once_and_whole_at_the_end() {
     let disk = MemDisk::new();
     let bolt = open(&disk);
