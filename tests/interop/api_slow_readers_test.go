@@ -6,9 +6,7 @@ package interop
 import (
 	"bytes"
 	"context"
-	"crypto/sha256"
 	"fmt"
-	"io"
 	"net"
 	"strings"
 	"testing"
@@ -57,13 +55,7 @@ func TestSnapshotReaderThatStops(t *testing.T) {
 	t.Parallel()
 	s := startSlow(t)
 	before := ok[*pb.StatusResponse](t)(pb.NewMaintenanceClient(s.Conn).Status(t.Context(), &pb.StatusRequest{}))
-	ctx, cancel := context.WithTimeout(t.Context(), 2*patience)
-	defer cancel()
-	// A fixed window: the stream cannot run ahead of its reader.
-	slow := ok[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10)))
-	defer slow.Close()
-	stream := ok[pb.Maintenance_SnapshotClient](t)(pb.NewMaintenanceClient(slow).Snapshot(ctx, &pb.SnapshotRequest{}))
-	first := ok[*pb.SnapshotResponse](t)(stream.Recv())
+	finish := stallDownload(t, s.Server)
 	size, used := churn(t, s, 40)
 	// 40 rounds wrote 256 MiB.
 	if limit := before.DbSize + 128<<20; size > limit {
@@ -72,23 +64,7 @@ func TestSnapshotReaderThatStops(t *testing.T) {
 	if !strings.Contains(s.Log.String(), "copying ahead a snapshot") {
 		t.Errorf("nothing was copied ahead\n%s", s.Log.Tail())
 	}
-	sum := sha256.New()
-	blob, total := first.Blob, int64(0)
-	for {
-		r, err := stream.Recv()
-		if err == io.EOF {
-			break
-		}
-		if err != nil {
-			t.Fatalf("after %d bytes: %v\n%s", total, err, s.Log.Tail())
-		}
-		sum.Write(blob)
-		total += int64(len(blob))
-		blob = r.Blob
-	}
-	if !bytes.Equal(blob, sum.Sum(nil)) {
-		t.Errorf("%d bytes with another digest", total)
-	}
+	finish()
 }
 
 // TestRangeReaderThatStops speaks HTTP/2 by hand, so as to open no window.

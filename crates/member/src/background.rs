@@ -2,6 +2,7 @@
 //! threads keep the process's priority, since a client waits for each job.
 
 use std::io;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, oneshot};
@@ -43,12 +44,48 @@ impl BackgroundPool {
         done.await.map_err(io::Error::other)
     }
 
+    /// Wraps a value that is slow to drop, so that a thread of this pool drops it. The drop waits for
+    /// no permit.
+    pub fn dropping<T: Send + 'static>(&self, value: T) -> DropInBackground<T> {
+        DropInBackground { value: Some(value), name: self.name, threads: self.threads.clone() }
+    }
+
     /// Takes all permits, so that jobs wait. For tests.
     pub async fn hold(&self) -> tokio::sync::SemaphorePermit<'_> {
         self.permits
             .acquire_many(self.permits.available_permits() as u32)
             .await
             .expect("never closed")
+    }
+}
+
+/// A value that is dropped on a thread of its own, such as the last handle of a large, unlinked file.
+pub struct DropInBackground<T: Send + 'static> {
+    /// `None` only during the drop.
+    value: Option<T>,
+    name: &'static str,
+    threads: ThreadGroup,
+}
+
+impl<T: Send + 'static> Deref for DropInBackground<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.value.as_ref().expect("only the drop takes the value")
+    }
+}
+
+impl<T: Send + 'static> DerefMut for DropInBackground<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.value.as_mut().expect("only the drop takes the value")
+    }
+}
+
+impl<T: Send + 'static> Drop for DropInBackground<T> {
+    fn drop(&mut self) {
+        let value = self.value.take();
+        // If no thread can be started, the value is dropped here.
+        let _ = self.threads.spawn(self.name, move || drop(value));
     }
 }
 

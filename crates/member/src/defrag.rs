@@ -1,10 +1,10 @@
 //! Defragmentation: shrinks the database file in steps, on request, on an idle member, or at the
-//! start (`--bootstrap-defrag-threshold-megabytes`).
+//! start (`--bootstrap-defrag-threshold-megabytes`). Also frees a file that a snapshot has replaced.
 
 use std::io;
 use std::time::{Duration, Instant};
 
-use etch_disk::backend::{Backend, Bolt};
+use etch_disk::backend::{Backend, Bolt, Received};
 use etch_os::log_info;
 use etch_os::logging::Logger;
 
@@ -118,6 +118,15 @@ fn shrink_while(backend: &dyn Backend, pause: impl Fn(Duration) -> bool) -> io::
     }
 }
 
+/// Closes a replaced database file after the responses that still read it. The last holder of the
+/// file frees its space, which takes too long for a network thread.
+pub(crate) fn free_after_readers(replaced: Received) {
+    let began = Instant::now();
+    while replaced.has_readers() && began.elapsed() < READER_TIMEOUT {
+        std::thread::sleep(READER_POLL_INTERVAL);
+    }
+}
+
 /// Defragments if that frees at least `megabytes`, and otherwise logs that it is skipped. Does
 /// nothing if `megabytes` is 0.
 pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> io::Result<()> {
@@ -165,9 +174,7 @@ mod tests {
     use std::path::Path;
     use std::sync::{Arc, Mutex};
 
-    use etch_disk::backend::{
-        Batch, Bucket, Committed, Options, Received, Replacement, Shrunk, Snapshot,
-    };
+    use etch_disk::backend::{Batch, Bucket, Committed, Options, Replacement, Shrunk, Snapshot};
     use etch_disk::fs::MemDisk;
 
     use super::*;

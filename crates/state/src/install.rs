@@ -24,7 +24,14 @@ pub struct Incoming {
 pub struct Replaced {
     _keys: mvcc::Replaced,
     _leases: Arc<Lessor>,
-    _file: Received,
+    file: Received,
+}
+
+impl Replaced {
+    /// Drops the index and the tables, and returns the file.
+    pub fn into_file(self) -> Received {
+        self.file
+    }
 }
 
 impl Incoming {
@@ -100,7 +107,7 @@ impl State {
         });
         self.begin_at(index, term);
         self.hub().restored(revision);
-        Ok(Replaced { _keys: keys, _leases: lessor, _file: received })
+        Ok(Replaced { _keys: keys, _leases: lessor, file: received })
     }
 
     fn check_newer(&self, content: &Content) -> io::Result<()> {

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use etch_mutant::mutant;
@@ -24,9 +24,6 @@ pub struct Bolt {
     /// reference count. A commit replaces all copies, so an idle thread pins no old root.
     current: [Padded<Mutex<Arc<Root>>>; SLOTS],
     writer: Mutex<Writer>,
-    /// The size in bytes of the freed pages that readers of older roots may still use, as of the
-    /// last commit.
-    pub(super) held: AtomicU64,
     pub(super) signal: Arc<Signal>,
 }
 
@@ -82,7 +79,6 @@ impl Bolt {
         Self {
             current: writer.share(&root).map(|copy| Padded(Mutex::new(copy))),
             writer: Mutex::new(writer),
-            held: AtomicU64::new(0),
             signal,
         }
     }
@@ -118,8 +114,6 @@ impl Bolt {
         let base = self.root();
         let (root, done) = base.shared.findings.note(writer.commit(&base, batch, moves))?;
         let mut copies = writer.share(&root);
-        let held = writer.space.waiting_pages() * writer.page_size as u64;
-        self.held.store(held, Ordering::Relaxed);
         // Drop the old root outside the lock, because doing so may unmap a large memory mapping.
         self.swap_current(&mut copies);
         drop(copies);
@@ -128,13 +122,6 @@ impl Bolt {
 
     pub(super) fn lock(&self) -> io::Result<MutexGuard<'_, Writer>> {
         self.writer.lock().map_err(|_| io::Error::other("the database's writer panicked"))
-    }
-
-    /// Returns the size in bytes of the pages that are freed but not yet reusable, as of the last
-    /// commit. These are the pages that the commit freed, and the pages pinned by readers of older
-    /// roots.
-    pub fn held_bytes(&self) -> u64 {
-        self.held.load(Ordering::Relaxed)
     }
 
     /// Returns the number of open snapshots, plus one for the current root. Returns `None` during a

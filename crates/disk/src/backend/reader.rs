@@ -8,13 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::{Backend, Bolt, Snapshot};
 use crate::fs::{Disk, File, Open};
 
-/// When readers pin more than this many bytes of freed pages, the unread part of the snapshot
-/// should be copied to a temporary file. An idle database frees no pages, so it never needs the
-/// copy.
-const HELD: u64 = 32 << 20;
-/// The pinned bytes must also exceed the unread bytes divided by this number. Sending a large
-/// database takes minutes, and copying it would cost far more space and I/O than it saves.
-const HELD_SHARE: u64 = 4;
+/// The unread part of a snapshot is not copied until the live file has grown by more than this.
+const GROWTH_MIN: u64 = 32 << 20;
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
 
@@ -22,7 +17,7 @@ const PIECE: usize = 1 << 20;
 /// with the state at the time when the reader was created.
 ///
 /// The reader's snapshot keeps pages from being reused, so the live file grows in the meantime.
-/// When [`holds_space`](Self::holds_space) returns true, call [`copy_rest`](Self::copy_rest) to
+/// When [`should_copy`](Self::should_copy) returns true, call [`copy_rest`](Self::copy_rest) to
 /// release the snapshot.
 pub struct DatabaseReader {
     bolt: Arc<Bolt>,
@@ -78,18 +73,14 @@ impl DatabaseReader {
         Ok(read)
     }
 
-    /// Returns whether so many pages are pinned that the unread part should be copied. Poll this
-    /// periodically, even while the receiver of the bytes is stalled.
-    pub fn holds_space(&self) -> bool {
-        self.root.is_some() && self.bolt.held_bytes() > HELD.max(self.remaining() / HELD_SHARE)
-    }
-
-    /// Returns whether the pinned pages take more space than a copy of the unread part would, or a
-    /// copy is in progress. This is stricter than [`Self::holds_space`], for callers that copy only
-    /// to prevent unbounded growth.
-    pub fn holds_more_than_rest(&self) -> bool {
-        let has_begun = self.copied.is_some() && self.root.is_some();
-        has_begun || self.holds_space() && self.bolt.held_bytes() > self.remaining()
+    /// Returns whether the unread part should be copied, because the live file has grown by more
+    /// than the copy would take, or because a copy has begun. Pinned pages alone are no reason: a
+    /// compaction frees many pages at once, and they take no new space.
+    ///
+    /// Poll this periodically, even while the receiver of the bytes is stalled.
+    pub fn should_copy(&self) -> bool {
+        let growth = self.bolt.size().saturating_sub(self.len);
+        self.root.is_some() && (self.copied.is_some() || growth > GROWTH_MIN.max(self.remaining()))
     }
 
     /// Copies the unread part to an unlinked temporary file in `dir`, and releases the snapshot.

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
 use super::bolt::{Bolt, Writer};
@@ -44,6 +43,12 @@ impl Received {
     pub fn snapshot(&self) -> Snapshot {
         self.bolt.snapshot()
     }
+
+    /// Returns whether a snapshot of this database is open. The file stays open until the last
+    /// snapshot is dropped.
+    pub fn has_readers(&self) -> bool {
+        self.bolt.open_reads() != Some(1)
+    }
 }
 
 /// A database replacement in progress. The new file is already named `db`, but readers still see
@@ -81,6 +86,5 @@ impl<'a> Replacement<'a> {
         // Damage that remaining readers find in the old file must not be reported for the new file.
         other.root().shared.findings.connect(Arc::clone(&other.signal));
         self.bolt.root().shared.findings.connect(Arc::clone(&self.bolt.signal));
-        self.bolt.held.store(0, Ordering::Relaxed);
     }
 }

@@ -112,9 +112,8 @@ fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<B
                 Err(TrySendError::Closed(_)) => return,
                 Err(TrySendError::Full(piece)) => piece,
             };
-            let copies = may_copy
-                && file.holds_more_than_rest()
-                && (has_begun || has_room(dir, file.remaining()));
+            let copies =
+                may_copy && file.should_copy() && (has_begun || has_room(dir, file.remaining()));
             if !copies {
                 if sender.blocking_send(piece).is_err() {
                     return;
@@ -169,17 +168,18 @@ mod tests {
         };
         rewrite();
         let file = DatabaseReader::new(Arc::clone(&bolt));
-        while bolt.held_bytes() < (40 * MIB) as u64 {
+        while !file.should_copy() {
+            assert!(bolt.size() < (60 * MIB) as u64);
             rewrite();
         }
         let metrics = Arc::new(Metrics::new(&Config::default()));
         let mut source =
             DatabaseStream::new(file, dir.path().to_owned(), metrics, &ThreadGroup::default());
-        // The receiver reads nothing while the database is rewritten.
+        // The receiver reads nothing. The copy releases the snapshot, so that its pages are reused.
         let began = Instant::now();
-        while bolt.held_bytes() > (20 * MIB) as u64 {
-            assert!(began.elapsed() < Duration::from_secs(60), "{} are held", bolt.held_bytes());
-            rewrite();
+        while bolt.open_reads() != Some(1) {
+            assert!(began.elapsed() < Duration::from_secs(60), "the snapshot is still open");
+            std::thread::yield_now();
         }
         let runtime = Builder::new_current_thread().build().unwrap();
         let mut next = || runtime.block_on(poll_fn(|cx| source.poll_next(cx)));

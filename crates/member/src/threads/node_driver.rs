@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use super::job_metrics::JobMetrics;
 use super::shared_driver::Driver;
 use super::{CONNECTIONS_POLL_INTERVAL_MS, Context, notes};
+use crate::defrag;
 use crate::inbox::{Caller, Command, Inbox, Outcome};
 use crate::lifecycle::{End, Fatal};
 use crate::mailbox::Mailbox;
@@ -169,7 +170,10 @@ impl NodeDriver {
         to.mailboxes.iter().zip(batches).for_each(|(mailbox, batch)| mailbox.deliver(batch));
         if let Some(replaced) = out.replaced.take() {
             // Freeing a large store would stall the turn. It is freed here only if no thread can be started.
-            let _ = context.lifecycle.threads.spawn("drop-store", move || drop(replaced));
+            let _ = context
+                .lifecycle
+                .threads
+                .spawn("drop-store", move || defrag::free_after_readers(replaced.into_file()));
         }
         for note in mem::take(&mut out.notes) {
             notes::log(&self.context.log, self.context.identity, &self.node, &note);

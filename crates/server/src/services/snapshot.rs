@@ -1,7 +1,7 @@
 //! `etcdserverpb.Maintenance.Snapshot`: sends a consistent view of the database file, piece by
 //! piece, then its SHA-256. A background pool reads and hashes it, since a network thread's other
 //! connections would have to wait for the disk. If the client reads so slowly that the database
-//! file would grow, the rest is copied first.
+//! file grows by more than the unsent rest, the rest is copied first.
 
 use std::io;
 use std::rc::Rc;
@@ -15,6 +15,7 @@ use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb as pb;
 use etch_disk::backend::{Bolt, DatabaseReader, Options};
 use etch_disk::fs::RealDisk;
+use etch_member::background::DropInBackground;
 use etch_member::files::has_room;
 use etch_os::log_info;
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
@@ -32,8 +33,8 @@ const BLOB_BYTES: usize = 32 << 10;
 /// Messages read per background job. This bounds the memory held for a client that does not read; spawning the job's
 /// thread takes a tenth of its time.
 const BLOBS_PER_JOB: usize = 8;
-/// How often a download checks whether it pins so much of the file that its rest should be copied.
-const PINNED_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a download checks whether its rest should be copied.
+const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The limit of concurrent temporary copies for slow downloads. Each takes up to the size of the
 /// database.
 const COPIES_MAX: usize = 2;
@@ -56,7 +57,8 @@ pub async fn snapshot(
 
 /// The state of a snapshot download.
 struct Reader {
-    file: DatabaseReader,
+    /// May hold the last handle of a large file: a temporary copy, or a database that was replaced.
+    file: DropInBackground<DatabaseReader>,
     /// Held once the rest of a slow download is read from a temporary copy.
     copy: Option<CopyPermit>,
     /// The SHA-256 so far. On processors without SHA instructions, `aws-lc-rs` is twice as fast as `sha2`.
@@ -103,14 +105,14 @@ async fn send(
         sender.send(piece(file.size(), Bytes::new(), &format!("{version}\n{losses}"))).await?;
         file
     } else {
-        DatabaseReader::new(Arc::clone(&net.member.backend))
+        net.shared.snapshots.copying.dropping(DatabaseReader::new(Arc::clone(&net.member.backend)))
     };
     let total = file.size();
     log_info!(net.member.log, "sending database snapshot to client", "total-bytes" => total);
     let mut reader =
         Reader { file, copy: None, sum: digest::Context::new(&digest::SHA256), version };
     sender.send_large();
-    let mut polls = tokio::time::interval(PINNED_SPACE_POLL_INTERVAL);
+    let mut polls = tokio::time::interval(GROWTH_POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while reader.file.remaining() > 0 {
         let read = move || (reader.read(), reader);
@@ -125,7 +127,7 @@ async fn send(
                 tokio::select! {
                     biased;
                     _ = polls.tick(), if reader.copy.is_none() => {
-                        if reader.file.holds_space() {
+                        if reader.file.should_copy() {
                             reader = copy_ahead(net, reader).await?;
                         }
                     }
@@ -144,7 +146,10 @@ async fn send(
 }
 
 /// Copies the intact keys to an unnamed temporary database.
-async fn salvaged(net: &NetThreadState) -> Result<(DatabaseReader, Losses), Status> {
+async fn salvaged(
+    net: &NetThreadState,
+) -> Result<(DropInBackground<DatabaseReader>, Losses), Status> {
+    let shared = Arc::clone(&net.shared);
     let member = Arc::clone(&net.member);
     let copy = move || {
         if !has_room(&member.snap_dir, member.sizes().1) {
@@ -156,7 +161,7 @@ async fn salvaged(net: &NetThreadState) -> Result<(DatabaseReader, Losses), Stat
             Bolt::open(Arc::new(RealDisk::without_flush().piecewise()), &path, Options::default())?;
         std::fs::remove_file(&path)?;
         let losses = salvage::from_store(&member.store, copy.as_ref())?;
-        Ok((DatabaseReader::new(copy), losses))
+        Ok((shared.snapshots.copying.dropping(DatabaseReader::new(copy)), losses))
     };
     net.shared.snapshots.copying.run(copy).await.flatten().map_err(|e| internal(&e))
 }

@@ -84,7 +84,7 @@ fn a_reader_sends_one_root_and_need_not_hold_it() {
     for copies_at in [None, Some(0), Some(70_000)] {
         let sent = model.clone();
         let mut reader = DatabaseReader::new(Arc::clone(&bolt));
-        assert!(!reader.holds_space());
+        assert!(!reader.should_copy());
         let mut bytes = Vec::new();
         let mut buf = vec![0; 50_000];
         loop {
@@ -107,23 +107,49 @@ fn a_reader_sends_one_root_and_need_not_hold_it() {
 }
 
 #[test]
-fn a_long_rest_is_not_copied_to_save_little_space() {
-    const MIB: u64 = 1 << 20;
+fn the_rest_is_copied_only_if_the_file_has_grown_by_more() {
+    const MIB: usize = 1 << 20;
     let bolt = open(&MemDisk::new());
     let write = |keys: std::ops::Range<u8>| {
         let mut batch = Batch::new();
-        let value = Bytes::from(vec![1; MIB as usize]);
+        let value = Bytes::from(vec![1; MIB]);
         keys.for_each(|key| batch.put(Bucket::Key, [key], value.clone()));
         bolt.commit(&mut batch).unwrap();
     };
-    write(0..160);
-    let mut reader = DatabaseReader::new(Arc::clone(&bolt));
-    write(0..34);
-    assert!(bolt.held_bytes() > 32 * MIB && !reader.holds_space());
-    reader.read(&mut vec![0; 4096]).unwrap();
-    reader.read(&mut vec![0; 4096]).unwrap();
-    reader.read(&mut vec![0; 64 * MIB as usize]).unwrap();
-    assert!(reader.holds_space(), "{} bytes remain", reader.remaining());
+    let reader_with_rest = |mib: usize| {
+        let mut reader = DatabaseReader::new(Arc::clone(&bolt));
+        let mut buf = vec![0; MIB];
+        while reader.remaining() > (mib * MIB) as u64 {
+            reader.read(&mut buf).unwrap();
+        }
+        reader
+    };
+    write(0..50);
+    let readers = [reader_with_rest(2), reader_with_rest(40)];
+    let copies = || readers.each_ref().map(DatabaseReader::should_copy);
+    let mut compaction = Batch::new();
+    (0..50_u8).for_each(|key| compaction.delete(Bucket::Key, [key]));
+    bolt.commit(&mut compaction).unwrap();
+    assert_eq!(copies(), [false, false], "freed pages are no growth");
+    write(0..30);
+    assert_eq!(copies(), [false, false]);
+    write(30..34);
+    assert_eq!(copies(), [true, false]);
+    write(34..42);
+    assert_eq!(copies(), [true, true]);
+}
+
+#[test]
+fn a_replaced_file_has_readers_until_its_last_snapshot_is_dropped() {
+    let (door, _, bolt, _) = two(&mut Dice(16));
+    let old = bolt.snapshot();
+    let path = dir().join("0000000000000009.snap.db");
+    let received = Received::open(&door, &path, OPTIONS, &mut |_, _| {}).unwrap();
+    bolt.replace(&received).unwrap().publish();
+    let _new = bolt.snapshot();
+    assert!(received.has_readers());
+    drop(old);
+    assert!(!received.has_readers());
 }
 
 /// The receiver aborts a transfer that stalls for a few seconds, so the reader must not pause for
@@ -144,7 +170,7 @@ fn the_rest_is_copied_while_it_is_read() {
         let mut bytes = Vec::new();
         let mut buf = vec![0; MIB / 2];
         loop {
-            if reader.holds_more_than_rest() {
+            if reader.should_copy() {
                 reader.copy_piece(door.as_ref(), dir()).unwrap();
             }
             match reader.read(&mut buf).unwrap() {
@@ -156,13 +182,13 @@ fn the_rest_is_copied_while_it_is_read() {
     let sent = whole(&mut DatabaseReader::new(Arc::clone(&bolt)));
     let mut reader = DatabaseReader::new(Arc::clone(&bolt));
     let mut round = 1;
-    while !reader.holds_more_than_rest() {
-        assert!(round < 20, "{} bytes are held", bolt.held_bytes());
+    while !reader.should_copy() {
+        assert!(round < 20, "the file has {} bytes", bolt.size());
         rewrite(round);
         round += 1;
     }
     assert!(whole(&mut reader) == sent, "it is what the file was");
     assert!(reader.root().is_none(), "the copy is ahead of the reader");
     rewrite(round);
-    assert!(!DatabaseReader::new(Arc::clone(&bolt)).holds_space());
+    assert!(!DatabaseReader::new(Arc::clone(&bolt)).should_copy());
 }

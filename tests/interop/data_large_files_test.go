@@ -1,0 +1,187 @@
+package interop
+
+// Large files beside a running member: backups, exports and temporary copies. A sync of the WAL waits for the writeback
+// of other files on its disk, so each large file must reach the disk in small pieces.
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+// writeTrace is a file in which strace records the writes, syncs and closes of a program.
+type writeTrace string
+
+func newWriteTrace(t testing.TB) writeTrace { return writeTrace(filepath.Join(t.TempDir(), "trace")) }
+
+// wrapper is the command that traces a program. The program keeps its process ID.
+func (w writeTrace) wrapper(t testing.TB) []string {
+	return []string{installed(t, "strace"), "-DfyY", "--seccomp-bpf", "-s0", "-o", string(w),
+		"-e", "trace=write,pwrite64,fsync,fdatasync,sync_file_range,close"}
+}
+
+// The thread's name, the call, the file, and the length of a write.
+var tracedFileCall = regexp.MustCompile(`(?m)^ *\d+<(.*?)> +(\w+)\(\d+<(/[^>]*)>(?:\(deleted\))?(?:, ""\.*, (\d+))?`)
+
+// calls returns the matches of tracedFileCall for the files whose path has this part.
+func (w writeTrace) calls(t testing.TB, part string) [][]string {
+	all := tracedFileCall.FindAllStringSubmatch(string(ok[[]byte](t)(os.ReadFile(string(w)))), -1)
+	return slices.DeleteFunc(all, func(call []string) bool { return !strings.Contains(call[3], part) })
+}
+
+// demandPieces checks that at least 4 MiB were written to the files whose path has this part, and that no file had more
+// than 2 MiB waiting for the disk.
+func (w writeTrace) demandPieces(t testing.TB, part string) {
+	t.Helper()
+	dirty := map[string]int{}
+	total, most := 0, 0
+	for _, call := range w.calls(t, part) {
+		if name, path := call[2], call[3]; strings.Contains(name, "sync") {
+			dirty[path] = 0
+		} else if length, err := strconv.Atoi(call[4]); err == nil {
+			dirty[path] += length
+			total, most = total+length, max(most, dirty[path])
+		}
+	}
+	if total < 4<<20 || most > 2<<20 {
+		t.Errorf("%s: %d bytes were written, and up to %d bytes waited for the disk", part, total, most)
+	}
+}
+
+// putIncompressible writes this many MiB to keys with the prefix, and returns the last revision.
+func putIncompressible(t testing.TB, client *clientv3.Client, prefix string, mib int) (revision int64) {
+	value := make([]byte, 512<<10)
+	for i := range 2 * mib {
+		rand.Read(value)
+		revision = ok[*clientv3.PutResponse](t)(client.Put(timeout(), fmt.Sprint(prefix, i), string(value))).Header.Revision
+	}
+	return revision
+}
+
+// stallDownload starts a snapshot and reads only its first message. The returned function reads and checks the rest.
+func stallDownload(t testing.TB, s *Server) (finish func()) {
+	conn := ok[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10)))
+	t.Cleanup(func() { conn.Close() })
+	stream := ok[pb.Maintenance_SnapshotClient](t)(pb.NewMaintenanceClient(conn).Snapshot(t.Context(), &pb.SnapshotRequest{}))
+	last := ok[*pb.SnapshotResponse](t)(stream.Recv())
+	return func() {
+		t.Helper()
+		sum := sha256.New()
+		for next, err := stream.Recv(); err != io.EOF; next, err = stream.Recv() {
+			fine(t, err)
+			sum.Write(last.Blob)
+			last = next
+		}
+		if !bytes.Equal(last.Blob, sum.Sum(nil)) {
+			t.Error("the snapshot has another digest")
+		}
+	}
+}
+
+func TestToolsWriteLargeFilesInPieces(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	putIncompressible(t, newClient(t, s), "key", 5)
+	dir := t.TempDir()
+	fine(t, os.Mkdir(dir+"/backups", 0o700))
+	for _, step := range []struct{ script, file string }{
+		{`"$@" ctl snapshot save saved.db`, "/saved.db"},
+		{`"$@" ctl backup backups`, "/backups/"},
+		{`"$@" ctl export key > online.jsonl`, "/online.jsonl"},
+		{`"$@" utl export saved.db key > offline.jsonl`, "/offline.jsonl"},
+		{`"$@" utl snapshot restore saved.db --data-dir restored`, "/snap/db"},
+	} {
+		trace := newWriteTrace(t)
+		cmd := exec.Command("sh", slices.Concat([]string{"-c", step.script, "sh"}, trace.wrapper(t), []string{programs["etch"]})...)
+		cmd.Dir, cmd.Env = dir, fileCommand(t, s, "").Env
+		// strace inherits the output, so this also waits until the trace is complete.
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v\n%s", step.script, err, out)
+		}
+		trace.demandPieces(t, step.file)
+	}
+}
+
+func TestArchiveWritesBaseInPieces(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	revision := putIncompressible(t, newClient(t, s), "key", 5)
+	s.Stop(t, syscall.SIGTERM)
+	a, trace := archiveInDirectory(t), newWriteTrace(t)
+	s.Env, s.Wrapper = a.variables(), trace.wrapper(t)
+	s.Start(t)
+	a.reaches(t, revision)
+	trace.demandPieces(t, "/tmp.archive-base")
+	trace.demandPieces(t, a.dir)
+}
+
+// TestDownloadIsCopiedOnlyAfterGrowth: Kubernetes compacts every five minutes, so backups meet compactions. A copy would
+// need room on the member's disk, and etcd needs none.
+func TestDownloadIsCopiedOnlyAfterGrowth(t *testing.T) {
+	t.Parallel()
+	const copying = "copying ahead a snapshot"
+	s, trace := newServer(t, "etch"), newWriteTrace(t)
+	s.Wrapper = trace.wrapper(t)
+	s.Start(t)
+	client := newClient(t, s)
+	putIncompressible(t, client, "key", 36)
+	revision := ok[*clientv3.DeleteResponse](t)(client.Delete(timeout(), "key", clientv3.WithPrefix())).Header.Revision
+	finish := stallDownload(t, s)
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+	// The member checks a download twice a second.
+	if holdsWithin(1200*time.Millisecond, func() bool { return strings.Contains(s.Log.String(), copying) }) {
+		t.Fatal("a compaction alone has caused a copy")
+	}
+
+	putIncompressible(t, client, "new", 40)
+	s.says(t, copying)
+	finish()
+	trace.demandPieces(t, "/tmp.snapshot.")
+	until(t, "a background thread frees the copy", func() error {
+		calls := trace.calls(t, "/tmp.snapshot.")
+		if !slices.ContainsFunc(calls, func(call []string) bool { return call[2] == "close" && call[1] == "snapshot-copy" }) {
+			return fmt.Errorf("the calls end with %q", calls[len(calls)-1][0])
+		}
+		return nil
+	})
+}
+
+// TestDefragShrinksSmallFile: etcd's own tests check that the size of such a file has fallen.
+func TestDefragShrinksSmallFile(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"etcd", "etch"} {
+		s := startServer(t, program)
+		client := newClient(t, s)
+		var revision int64
+		for range 25 {
+			revision = putAll(t, client, "key="+strings.Repeat("x", 4096))
+		}
+		ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+		size := func() int64 { return ok[*clientv3.StatusResponse](t)(client.Status(timeout(), s.Endpoint())).DbSize }
+		before := size()
+		ok[*clientv3.DefragmentResponse](t)(client.Defragment(timeout(), s.Endpoint()))
+		after := size()
+		t.Logf("%s: %d bytes before, and %d bytes after", program, before, after)
+		if after > before/2 {
+			t.Errorf("%s: the file has not shrunk by half", program)
+		}
+	}
+}
