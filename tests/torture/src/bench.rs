@@ -4,6 +4,7 @@
 use std::ffi::CString;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
@@ -31,6 +32,8 @@ pub struct Environment {
     pub keep: bool,
     /// Server flags that are passed in addition to the plan's flags.
     pub more_flags: Vec<String>,
+    /// How long the load runs before the first fault, instead of the default.
+    pub warm_up: Option<Duration>,
 }
 
 impl Environment {

@@ -96,6 +96,7 @@ async fn all(options: Options) -> anyhow::Result<bool> {
     let scratch = sandbox::scratch()?;
     // Not every system has `/dev/shm`.
     let memory = tempfile::TempDir::with_prefix_in("etch-torture-", "/dev/shm").ok();
+    let no_fsync = options.canary.then(|| "--unsafe-no-fsync".to_owned());
     let bench = Arc::new(Environment {
         program: options.etch.clone(),
         etcd: options.etcd.clone(),
@@ -103,7 +104,8 @@ async fn all(options: Options) -> anyhow::Result<bool> {
         scratch: scratch.clone(),
         memory: memory.as_ref().map(|dir| dir.path().to_owned()),
         keep: options.keep,
-        more_flags: if options.canary { vec!["--unsafe-no-fsync".into()] } else { Vec::new() },
+        more_flags: options.flags.iter().cloned().chain(no_fsync).collect(),
+        warm_up: options.warm_up.map(Duration::from_secs),
     });
     println!("{} runs from seed {}, {} at a time", options.runs, options.seed, options.jobs);
     let options = Arc::new(options);

@@ -23,6 +23,8 @@ cargo xtask torture [OPTIONS]
   --fault KIND   this fault in every run: kill, pause, terminate, full-disk, slow-disk, failing-disk,
                  short-writes, clock, crash-point, lost-writes; of several members also power-cut,
                  partition, snapshot, replace, transfer
+  --warm-up T    seconds of load before the first fault, at most 30; an election in that time is needless
+  --flag FLAG    a flag for all members, such as --election-timeout=500; may be given again
   --jobs N       runs at a time (2; 4 of several members)
   --etch PATH    the server's program
   --canary       no member flushes anything and the power fails: succeeds if that is found out
@@ -50,6 +52,10 @@ pub struct Options {
     pub keep: bool,
     /// Whether to run the server without fsync, to verify that the checks detect lost writes.
     pub canary: bool,
+    /// The seconds of load before the first fault, instead of the default.
+    pub warm_up: Option<u64>,
+    /// Flags for all members, which override the flags of a plan.
+    pub flags: Vec<String>,
 }
 
 impl Options {
@@ -65,6 +71,8 @@ impl Options {
             etcd: std::env::var_os("ETCD_BIN").unwrap_or_default().into(),
             keep: false,
             canary: false,
+            warm_up: None,
+            flags: Vec::new(),
         };
         while let Some(arg) = args.next() {
             match arg.as_str() {
@@ -90,6 +98,8 @@ impl Options {
             "--runs" => self.runs = number()?,
             "--seed" => self.seed = number()?,
             "--seconds" => self.seconds = Some(number()?),
+            "--warm-up" => self.warm_up = Some(number()?),
+            "--flag" => self.flags.push(value.to_owned()),
             "--jobs" => self.jobs = number()?.max(1),
             "--members" => self.wish.members = number()? as usize,
             "--mixed" => self.wish.etcds = number()? as usize,
@@ -115,6 +125,9 @@ impl Options {
         }
         let PlanConstraints { members, etcds, fault, auto_join, archive, proxy, replicas } =
             self.wish;
+        if let Some(seconds @ (0 | 31..)) = self.warm_up {
+            bail!("--warm-up: 1 to 30 seconds, not {seconds}");
+        }
         if replicas > 10 {
             bail!("--replicas: at most 10, not {replicas}");
         }
@@ -172,6 +185,8 @@ impl Options {
         again.extend(self.wish.auto_join.then_some(" --auto-join"));
         again.extend(self.wish.archive.then_some(" --archive"));
         again.extend(self.wish.proxy.then_some(" --proxy"));
+        again.extend(self.warm_up.map(|seconds| format!(" --warm-up {seconds}")));
+        again.extend(self.flags.iter().map(|flag| format!(" --flag {flag}")));
         match self.wish.fault {
             _ if self.canary => again += " --canary",
             Some(kind) => again += &format!(" --fault {}", kind.name()),
@@ -201,7 +216,10 @@ mod tests {
         let mixed = format!("--members 3 --mixed 1 --fault partition --etcd {own} --etch {own}");
         let options = parse(&mixed).expect("is right");
         assert_eq!(options.again(), " --members 3 --mixed 1 --fault partition");
+        let tuned = " --members 3 --warm-up 5 --flag --election-timeout=500";
+        assert_eq!(parse(&format!("{tuned} --etch {own}")).expect("is right").again(), tuned);
         for wrong in [
+            "--warm-up 31",
             "--runs x",
             "--fault none",
             "--nothing 1",

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use etch_sim::history::{History, Observation, Outcome};
+use etch_sim::history::{History, Observation, Operation, Outcome};
 use etch_sim::judge::{self, Checked};
 use etch_sim::rng::Rng;
 use tokio::task::{JoinSet, block_in_place};
@@ -54,6 +54,10 @@ pub struct Report {
     pub entries: usize,
     /// The number of snapshots that members received from their peers.
     pub snapshots: usize,
+    /// The rise of the raft term under load, which counts the elections.
+    pub elections: u64,
+    /// The elections before the first fault.
+    pub needless_elections: u64,
     /// The statistics of the history checkers.
     pub checked: Checked,
     /// How often the server was started.
@@ -121,7 +125,9 @@ async fn make(
     let world = World::new(urls(&network.hosts), Duration::from_millis(limit), pause);
     let world = Arc::new(world.with_replicas(urls(&network.replicas)));
     let mut cluster = Cluster::new(bench, plan, dirs, network, &world)?;
-    let lived = live(plan, dirs, &mut cluster, attempt, report).await;
+    let usual = if plan.members == 1 { WARM_UP } else { WARM_UP / 2 };
+    let warm_up = bench.warm_up.unwrap_or(usual * attempt);
+    let lived = live(plan, dirs, &mut cluster, warm_up, report).await;
     report.lives = cluster.lives();
     report.shim = cluster.counters();
     report.struck |= report.shim.hits > 0;
@@ -140,6 +146,8 @@ async fn make(
 
 /// The results of a completed run, before they are checked.
 struct RunResults {
+    /// When the faults began.
+    warmed_up: u64,
     /// When the faults ended.
     healed: u64,
     /// The members' keys and hashes at the end.
@@ -153,7 +161,7 @@ async fn live(
     plan: &Plan,
     dirs: &RunDirs,
     cluster: &mut Cluster<'_>,
-    attempt: u32,
+    warm_up: Duration,
     report: &mut Report,
 ) -> anyhow::Result<RunResults> {
     let rng = &mut plan.rng.clone();
@@ -166,12 +174,12 @@ async fn live(
     let mut watchers = JoinSet::new();
     let shared = populate(plan, &world, rng, &mut clients, &mut watchers);
     let began = Instant::now();
-    let warm_up = if plan.members == 1 { WARM_UP } else { WARM_UP / 2 };
-    sleep(warm_up * attempt).await;
+    sleep(warm_up).await;
+    let warmed_up = world.now_ns();
     let rate = world.answered() * 1000 / began.elapsed().as_millis().max(1) as u64;
     report.void = rate < if plan.members == 1 { RATE } else { RATE / 2 };
     if report.void {
-        return Ok(RunResults { healed: 0, seen: Vec::new(), shared });
+        return Ok(RunResults { warmed_up, healed: 0, seen: Vec::new(), shared });
     }
     report.notes.push(format!("{rate} requests/s"));
     sabotage(plan, dirs, cluster, rng.fork(), report).await?;
@@ -207,7 +215,7 @@ async fn live(
     }
     cluster.terminate().await?;
     report.reached("no more members", &world);
-    Ok(RunResults { healed, seen, shared })
+    Ok(RunResults { warmed_up, healed, seen, shared })
 }
 
 /// Injects the plan's faults, and then clears them.
@@ -320,6 +328,19 @@ fn verdict(cluster: &Cluster<'_>, history: &mut History, report: &mut Report) {
     }
 }
 
+/// Returns by how much the term has risen in the responses that arrived before `until_ns`.
+fn elections(operations: &[Operation], until_ns: u64) -> u64 {
+    let term = |operation: &Operation| match &operation.outcome {
+        Outcome::Ok(response) if operation.ended_ns < until_ns => {
+            Some(response.header()?.raft_term)
+        }
+        _ => None,
+    };
+    // Some responses have no term.
+    let terms = || operations.iter().filter_map(term).filter(|term| *term > 0);
+    terms().max().unwrap_or(0) - terms().min().unwrap_or(0)
+}
+
 /// Collects the history of the run, and checks it for violations.
 async fn conclude(
     cluster: &mut Cluster<'_>,
@@ -343,6 +364,8 @@ async fn conclude(
     match lived {
         Err(why) => report.violations.push(why.to_string()),
         Ok(life) => {
+            report.elections = elections(&history.operations, u64::MAX);
+            report.needless_elections = elections(&history.operations, life.warmed_up);
             history.healed_ns = Some(life.healed);
             history.observations = life.seen;
             report.notes.extend(life.shared.note());
@@ -354,4 +377,24 @@ async fn conclude(
     }
     report.entries = history.log.len();
     history
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_api::pb::etcdserverpb as pb;
+    use etch_sim::history::{Request, Response};
+
+    use super::*;
+
+    #[test]
+    fn elections_are_counted_up_to_a_time() {
+        let operations = [(10, 2), (20, 0), (30, 3), (40, 6)].map(|(ended_ns, raft_term)| {
+            let header = Some(pb::ResponseHeader { raft_term, ..Default::default() });
+            let response = Response::Put(pb::PutResponse { header, ..Default::default() });
+            let request = Request::Put(pb::PutRequest::default());
+            let outcome = Outcome::Ok(response);
+            Operation { client: 1, member: 1, sent_ns: 0, ended_ns, request, outcome }
+        });
+        assert_eq!([5, 25, 35, u64::MAX].map(|until| elections(&operations, until)), [0, 0, 1, 4]);
+    }
 }

@@ -65,6 +65,8 @@ struct Row {
     reads: u64,
     events: u64,
     hashes: u64,
+    elections: u64,
+    needless: u64,
     violations: u64,
 }
 
@@ -86,6 +88,8 @@ impl Row {
             reads: report.checked.reads as u64,
             events: report.checked.events as u64,
             hashes: report.checked.hashes as u64,
+            elections: report.elections,
+            needless: report.needless_elections,
             violations: wrong,
         }
     }
@@ -101,6 +105,8 @@ impl Row {
         self.reads += other.reads;
         self.events += other.events;
         self.hashes += other.hashes;
+        self.elections += other.elections;
+        self.needless += other.needless;
         self.violations += other.violations;
     }
 }
@@ -151,13 +157,13 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "\nfault         runs struck  void lives answered unknown  done   reads   events hashes violations"
+            "\nfault         runs struck  void lives answered unknown  done   reads   events hashes elections needless violations"
         )?;
         let kinds = self.kinds.iter().map(|(kind, row)| (kind.name(), row));
         for (name, row) in kinds.chain([("all", &self.all)]) {
             writeln!(
                 f,
-                "{name:<13} {:>4} {:>6} {:>5} {:>5} {:>8} {:>7} {:>5} {:>7} {:>8} {:>6} {:>10}",
+                "{name:<13} {:>4} {:>6} {:>5} {:>5} {:>8} {:>7} {:>5} {:>7} {:>8} {:>6} {:>9} {:>8} {:>10}",
                 row.runs,
                 row.struck,
                 row.void,
@@ -168,9 +174,12 @@ impl fmt::Display for Summary {
                 row.reads,
                 row.events,
                 row.hashes,
+                row.elections,
+                row.needless,
                 row.violations,
             )?;
         }
-        writeln!(f, "struck: a fault came to pass; done: of the unknown, those that the log has")
+        writeln!(f, "struck: a fault came to pass; done: of the unknown, those that the log has")?;
+        writeln!(f, "needless: the elections before the first fault")
     }
 }
