@@ -4,7 +4,6 @@ package interop
 
 import (
 	"fmt"
-	"maps"
 	"math"
 	"os"
 	"regexp"
@@ -74,12 +73,6 @@ func (h latencyHistogram) report(table *planeTable, title string) {
 	}
 	table.add(title+", mean latency", "%.2f ms", 1e3*h.totalSeconds/h.count())
 	table.add(title+" within 5 ms / 25 ms", "%.1f %% / %.1f %%", 100*h.within[0.005]/h.count(), 100*h.within[0.025]/h.count())
-	for _, bound := range slices.Sorted(maps.Keys(h.within)) {
-		if h.within[bound] == h.count() {
-			table.add(title+", the slowest within", "%.0f ms", 1e3*bound)
-			return
-		}
-	}
 }
 
 // apiMetrics is what the API server has counted since its start.

@@ -8,8 +8,9 @@ use crate::{cargo, dist, finish, program, target_dir};
 
 /// etcd's official programs: the option that overrides the path, the binary name, and the Go
 /// package to build.
-const OFFICIAL: [(&str, &str, &str); 2] = [
+const OFFICIAL: [(&str, &str, &str); 3] = [
     ("--etcd", "etcd", "go.etcd.io/etcd/server/v3"),
+    ("--etcdctl", "etcdctl", "go.etcd.io/etcd/etcdctl/v3"),
     ("--benchmark", "benchmark", "go.etcd.io/etcd/v3/tools/benchmark"),
 ];
 

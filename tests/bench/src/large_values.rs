@@ -102,7 +102,9 @@ fn puts(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
          --compact-index-delta={KEPT_REVISIONS} --conns=10 --clients=200"
     );
     let window = Window::open(server)?;
-    let speed = official::run(server, scale, &command)?;
+    let mut speed = official::run(server, scale, &command)?;
+    // Latencies at different rates cannot be compared. The job `12k` measures them at equal rates.
+    speed.retain(|(measure, _)| *measure == Measure::Rate);
     // The work that a follower has left belongs to these puts.
     server.wait_for_followers()?;
     let mut sample = official::with_usage(speed, window, server, total)?;

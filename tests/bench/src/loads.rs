@@ -1,14 +1,12 @@
 //! The loads that the benchmarks run, and their measurements.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 
-use crate::call;
 use crate::closed::{self, Lane, Outcome, Requests, Until};
 use crate::engine::Engine;
 use crate::flush::Flushes;
@@ -31,7 +29,6 @@ pub const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub const COMPACT: &str = "/etcdserverpb.KV/Compact";
 /// The gRPC path of `Snapshot`.
 pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
-const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 
 /// The durations and data sizes of the benchmarks.
 #[derive(Clone)]
@@ -49,7 +46,7 @@ pub struct Scale {
     pub after_backlog: Duration,
     /// How long a follower is cut off.
     pub cut_off: Duration,
-    /// The size of a "GiB" in `--large`, which `--quick` reduces.
+    /// The size of a "GiB" in `--large` and `--jobs`, which `--quick` reduces.
     pub gib: u64,
     /// The total number of requests that etcd's `benchmark` tool sends: first for a run with several clients,
     /// and second for a run with one client.
@@ -246,70 +243,4 @@ pub fn many_keys(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
     let start = server.restart()?;
     sample.push((Measure::Start, start.as_secs_f64() * 1e3));
     Ok(sample)
-}
-
-/// Measures the p99.9 of puts during compactions, snapshots and defragmentations, relative to a
-/// baseline.
-pub fn stalls(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
-    fill(server, scale.keys, 256)?;
-    let addr = server.addr();
-    let compact = move || {
-        // Compact all but the last ten revisions.
-        let get = pb::RangeRequest { key: b"k".as_slice().into(), ..Default::default() };
-        let now: pb::RangeResponse = call::unary(addr, RANGE, &get)?;
-        let revision = now.header.unwrap_or_default().revision - 10;
-        let request = pb::CompactionRequest { revision, physical: true };
-        call::unary::<pb::CompactionResponse>(addr, COMPACT, &request).map(drop)
-    };
-    let taken = AtomicU64::new(0);
-    let snapshot = || call::drain(addr, SNAPSHOT, &pb::SnapshotRequest {}, &taken);
-    let defragment = move || {
-        let request = pb::DefragmentRequest {};
-        call::unary::<pb::DefragmentResponse>(addr, DEFRAGMENT, &request).map(drop)
-    };
-    // Warm up while the disk finishes the writes of the fill.
-    tail(server, scale.keys, scale.time / 4, || Ok(()))?;
-    let idle = || tail(server, scale.keys, scale.time, || Ok(()));
-    // A shared disk's speed varies, so measure the baseline before each operation and take the
-    // median.
-    let mut rests = vec![idle()?];
-    let compacting = tail(server, scale.keys, scale.time, compact)?;
-    rests.push(idle()?);
-    let snapshotting = tail(server, scale.keys, scale.time, snapshot)?;
-    rests.push(idle()?);
-    let defragmenting = tail(server, scale.keys, scale.time, defragment)?;
-    rests.sort_by(f64::total_cmp);
-    let rest = rests[rests.len() / 2];
-    Ok(vec![
-        (Measure::Idle, rest),
-        (Measure::Compacting, compacting / rest),
-        (Measure::Snapshotting, snapshotting / rest),
-        (Measure::Defragmenting, defragmenting / rest),
-    ])
-}
-
-/// Returns the p99.9 latency of puts while the operation `beside` runs repeatedly.
-fn tail(
-    server: &Server,
-    keys: u64,
-    time: Duration,
-    beside: impl Fn() -> anyhow::Result<()> + Sync,
-) -> anyhow::Result<f64> {
-    let ended = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let other = scope.spawn(|| {
-            while !ended.load(Ordering::Relaxed) {
-                beside()?;
-                thread::sleep(Duration::from_millis(200));
-            }
-            anyhow::Ok(())
-        });
-        let outcome = Engine::connect(server.addr(), 20).and_then(|mut engine| {
-            let requests = requests::puts(keys, 256, 9);
-            closed::run_open(&mut engine, PUT, requests, 1_000.0, time)
-        });
-        ended.store(true, Ordering::Relaxed);
-        other.join().map_err(|_| anyhow!("what went on beside has panicked"))??;
-        outcome.map(|o| o.percentile(99.9))
-    })
 }

@@ -11,6 +11,7 @@ mod cluster;
 mod device;
 mod engine;
 mod flush;
+mod jobs;
 mod kubernetes;
 mod large;
 mod large_values;
@@ -57,6 +58,7 @@ fn main() -> ExitCode {
     }
     if args.iter().any(|a| a == "--list") {
         rows::all().for_each(|row| println!("{:28} {}", row.name, row.about));
+        jobs::JOBS.iter().for_each(|job| println!("--job {:22} {}", job.name, job.label));
         return ExitCode::SUCCESS;
     }
     match Options::parse(args.into_iter()).and_then(|options| run(&options)) {
@@ -112,6 +114,9 @@ fn run(options: &Options) -> anyhow::Result<()> {
     }
     if !options.large.is_empty() {
         large::run(&subjects, options)?;
+    }
+    if let Some(store) = options.jobs_store {
+        jobs::run(store, &subjects, options)?;
     }
     if let Some(watchers) = options.replicas {
         replicas::run(watchers, &subjects, options)?;

@@ -40,14 +40,6 @@ pub enum Measure {
     Commits,
     /// The time from process start to the first response, in milliseconds.
     Start,
-    /// The 99.9th percentile while nothing else goes on, microseconds.
-    Idle,
-    /// The p99.9 of puts during compactions, as a multiple of `Idle`.
-    Compacting,
-    /// The p99.9 of puts during snapshots, as a multiple of `Idle`.
-    Snapshotting,
-    /// The p99.9 of puts during defragmentations, as a multiple of `Idle`.
-    Defragmenting,
     /// The 99th percentile of gets while nothing else goes on, microseconds.
     IdleGet,
     /// The p99 of puts without concurrent lists, in microseconds.
@@ -97,10 +89,6 @@ impl Measure {
             Measure::LogFlushes => "log flushes/1000 ops",
             Measure::Commits => "db commits/s",
             Measure::Start => "start, ms",
-            Measure::Idle => "p99.9 idle, us",
-            Measure::Compacting => "p99.9 compacting, x idle",
-            Measure::Snapshotting => "p99.9 snapshot, x idle",
-            Measure::Defragmenting => "p99.9 defrag, x idle",
             Measure::IdleGet => "get p99 at rest, us",
             Measure::IdlePut => "put p99 at rest, us",
             Measure::GetBeside => "get p99 beside lists, x rest",

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 
+use crate::jobs::{JOBS, Job};
 use crate::loads::Scale;
 use crate::rows::{self, Row};
 use crate::{large, page};
@@ -23,19 +24,27 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
   --large STORE   instead of rows: a large store, such as 30 (GiB in one member) or 3x10 (three
                   members); may be given again. Prints their table for docs/reference/benchmarks.md.
                   Each member needs its size and 5 GiB more on the disk
-  --limit T       with --large: the seconds after which a start, a replacement of a member or a
-                  compaction is ended (120). A snapshot is read for a quarter of that time
-  --without-etcd  with --large: measures only etch
+  --jobs STORE    instead of rows: routine jobs, such as a backup, beside 500 puts of 1 kB a second.
+                  STORE is as for --large. Prints their table for docs/reference/benchmarks.md.
+                  Without any selection, all rows run, and then `--jobs 1`
+  --job NAME      with --jobs: only this job; may be given again
+  --limited-disk  with --jobs on one member: repeats the jobs with 3,000 IOPS and 125 MiB/s. Needs root
+  --flag FLAG     with --large or --jobs: a flag for the members, such as --election-timeout=500; may
+                  be given again
+  --limit T       with --large or --jobs: the seconds after which a start or a new member is given up
+                  (120). --large also ends a compaction then, and a snapshot after a quarter of that
+  --without-etcd  with --large or --jobs: measures only etch
   --replicas N    instead of rows: read replicas, with N watchers that resume and N/10 lists at once;
                   the voters' cost of 1, 3 and 10 replicas; a replica's cost of a watcher. Needs `ss`
   --rounds N      how often each row is run on both (3). If its rounds disagree about an aim, it
                   goes on until one side leads by N, for 3 N rounds at the most
   --seconds T     how long a load lasts (5)
   --quick         one round, short loads and small stores: shows that all rows run, not how fast
-  --list          the rows' names
+  --list          the names of the rows and the jobs
   --dir PATH      where the servers' directories are made, on a real disk (target/bench)
   --etch PATH     the programs, where they are not to be built
   --etcd PATH
+  --etcdctl PATH
   --benchmark PATH
 ";
 
@@ -47,9 +56,17 @@ pub struct Options {
     pub page: Option<PathBuf>,
     /// The large stores to run.
     pub large: Vec<large::Store>,
+    /// The store on which the routine jobs run, if they are measured.
+    pub jobs_store: Option<large::Store>,
+    /// The routine jobs to run, in the order of [`JOBS`].
+    pub jobs: Vec<&'static Job>,
+    /// Whether the routine jobs are repeated on a limited disk.
+    pub has_limited_disk: bool,
+    /// Further flags for the members of a large store or of the routine jobs.
+    pub flags: Vec<String>,
     /// The time limit of a phase of a large store.
     pub limit: Duration,
-    /// Whether the large stores are measured only with etch.
+    /// Whether the large stores and the routine jobs are measured only with etch.
     pub is_without_etcd: bool,
     /// The number of watchers, if read replicas are measured.
     pub replicas: Option<usize>,
@@ -61,6 +78,8 @@ pub struct Options {
     pub dir: PathBuf,
     /// The path of the etcd binary.
     pub etcd: PathBuf,
+    /// The path of etcd's `etcdctl`.
+    pub etcdctl: PathBuf,
 }
 
 impl Options {
@@ -70,6 +89,10 @@ impl Options {
             rows: Vec::new(),
             page: None,
             large: Vec::new(),
+            jobs_store: None,
+            jobs: Vec::new(),
+            has_limited_disk: false,
+            flags: Vec::new(),
             limit: Duration::from_secs(120),
             is_without_etcd: false,
             replicas: None,
@@ -89,7 +112,9 @@ impl Options {
             },
             dir: PathBuf::from("target/bench"),
             etcd: PathBuf::new(),
+            etcdctl: PathBuf::new(),
         };
+        let mut job_names = Vec::new();
         while let Some(arg) = args.next() {
             if arg == "--quick" {
                 options.quick();
@@ -97,6 +122,10 @@ impl Options {
             }
             if arg == "--without-etcd" {
                 options.is_without_etcd = true;
+                continue;
+            }
+            if arg == "--limited-disk" {
+                options.has_limited_disk = true;
                 continue;
             }
             let value = args.next().ok_or_else(|| {
@@ -113,28 +142,65 @@ impl Options {
                     options.page = Some(value.into());
                 }
                 "--large" => options.large.push(value.parse()?),
+                "--jobs" => options.jobs_store = Some(value.parse()?),
+                "--job" => job_names.push(value),
+                "--flag" => options.flags.push(value),
                 "--limit" => options.limit = Duration::from_secs(number()?.max(1)),
                 "--replicas" => options.replicas = Some(number()?.max(1) as usize),
                 "--dir" => options.dir = value.into(),
                 "--etcd" => options.etcd = value.into(),
+                "--etcdctl" => options.etcdctl = value.into(),
                 "--etch" => options.scale.etch = value.into(),
                 "--benchmark" => options.scale.benchmark = value.into(),
                 _ => bail!("no option is called `{arg}`"),
             }
         }
-        if options.rows.is_empty() && options.large.is_empty() && options.replicas.is_none() {
-            options.rows = rows::all().collect();
+        options.select(&job_names)?;
+        options.check_programs()?;
+        Ok(options)
+    }
+
+    /// Selects everything if the arguments have selected nothing, and looks up the jobs.
+    fn select(&mut self, job_names: &[String]) -> anyhow::Result<()> {
+        if self.jobs_store.is_none() && !job_names.is_empty() {
+            bail!("--job needs --jobs");
         }
-        let mut needed = vec![("--etcd", &options.etcd), ("--etch", &options.scale.etch)];
-        if options.rows.iter().any(|row| row.name.ends_with("-official")) {
-            needed.push(("--benchmark", &options.scale.benchmark));
+        let has_store = !self.large.is_empty() || self.jobs_store.is_some();
+        if !has_store && !self.flags.is_empty() {
+            bail!("--flag needs --large or --jobs");
+        }
+        if self.rows.is_empty() && !has_store && self.replicas.is_none() {
+            self.rows = rows::all().collect();
+            self.jobs_store = Some("1".parse()?);
+        }
+        if self.has_limited_disk && self.jobs_store.is_none_or(|store| store.members > 1) {
+            bail!("--limited-disk needs --jobs with one member");
+        }
+        if let Some(name) = job_names.iter().find(|name| JOBS.iter().all(|job| job.name != *name)) {
+            bail!("no job is called `{name}`");
+        }
+        let is_selected =
+            |job: &&Job| job_names.is_empty() || job_names.iter().any(|name| name == job.name);
+        if self.jobs_store.is_some() {
+            self.jobs = JOBS.iter().filter(is_selected).collect();
+        }
+        Ok(())
+    }
+
+    fn check_programs(&self) -> anyhow::Result<()> {
+        let mut needed = vec![("--etcd", &self.etcd), ("--etch", &self.scale.etch)];
+        if self.rows.iter().any(|row| row.name.ends_with("-official")) {
+            needed.push(("--benchmark", &self.scale.benchmark));
+        }
+        if !self.jobs.is_empty() && !self.is_without_etcd {
+            needed.push(("--etcdctl", &self.etcdctl));
         }
         for (name, program) in needed {
             if !program.is_file() {
                 bail!("{name}: there is no program at `{}`", program.display());
             }
         }
-        Ok(options)
+        Ok(())
     }
 
     fn quick(&mut self) {
@@ -167,7 +233,7 @@ mod tests {
 
     fn parse(args: &str) -> anyhow::Result<Options> {
         let own = std::env::current_exe().expect("has a path").display().to_string();
-        let programs = format!("--etcd {own} --etch {own} --benchmark {own}");
+        let programs = format!("--etcd {own} --etcdctl {own} --etch {own} --benchmark {own}");
         Options::parse(format!("{args} {programs}").split_whitespace().map(String::from))
     }
 
@@ -181,6 +247,20 @@ mod tests {
         };
         assert!(parse("put").is_ok());
         assert!(parse("cluster-*").is_err_and(|why| why.to_string().starts_with("--benchmark")));
+    }
+
+    #[test]
+    fn jobs_run_in_their_own_order_and_without_a_selection() {
+        let names = |args| parse(args).unwrap().jobs.iter().map(|job| job.name).collect::<Vec<_>>();
+        assert_eq!(names("--jobs 3x1 --job defrag --job save"), ["save", "defrag"]);
+        assert_eq!(names("").len(), JOBS.len());
+        assert!(names("--row put").is_empty());
+        assert!(parse("--jobs 1").unwrap().rows.is_empty());
+        for wrong in
+            ["--job save", "--jobs 1 --job nothing", "--jobs 3x1 --limited-disk", "--flag --a"]
+        {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

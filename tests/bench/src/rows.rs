@@ -6,7 +6,7 @@ use crate::cluster;
 use crate::large_values;
 use crate::loads::{
     GRANT, PUT, RANGE, Scale, TXN, as_user, behind, fan_out, fill, gets, keep_alive, list,
-    many_keys, open, put_alone, reads_under_writes, stalls, unary,
+    many_keys, open, put_alone, reads_under_writes, unary,
 };
 use crate::measure::{Measure, Sample};
 use crate::official;
@@ -337,16 +337,6 @@ const ROWS: &[Row] = &[
             (Measure::Start, AtMost(1.0 / 3.0)),
         ],
         run: many_keys,
-    },
-    Row {
-        name: "stalls",
-        about: "1,000 puts a second whatever the server does, while it does something else besides",
-        aims: &[
-            (Measure::Compacting, Own(2.0)),
-            (Measure::Snapshotting, Own(2.0)),
-            (Measure::Defragmenting, Own(2.0)),
-        ],
-        run: stalls,
     },
 ];
 

@@ -1,7 +1,7 @@
 //! Large stores, also beyond the machine's memory. Values have about 12 kB, and half of the versions
 //! are history. etcd and etch start in turn on files that etch has filled, and take the same loads.
 
-mod objects;
+pub mod objects;
 mod phases;
 mod report;
 mod retrying;
@@ -28,7 +28,8 @@ const GIB: f64 = (1 << 30) as f64;
 /// The member count and size of a large store.
 #[derive(Clone, Copy)]
 pub struct Store {
-    members: usize,
+    /// The number of members.
+    pub members: usize,
     gib: u64,
 }
 
@@ -39,19 +40,25 @@ impl FromStr for Store {
         let (members, gib) = text.split_once('x').unwrap_or(("1", text));
         match (members.parse(), gib.parse()) {
             (Ok(members @ (1 | 3..=7)), Ok(gib @ 1..=256)) => Ok(Self { members, gib }),
-            _ => {
-                Err(anyhow!("--large: `{text}` is neither GIB nor MEMBERSxGIB with 3 to 7 members"))
-            }
+            _ => Err(anyhow!(
+                "the store `{text}` is neither GIB nor MEMBERSxGIB with 3 to 7 members"
+            )),
         }
     }
 }
 
 impl Store {
-    fn name(self) -> String {
+    /// Returns the member count and the size, in words.
+    pub fn name(self) -> String {
         match self.members {
             1 => format!("1 member, {} GiB", self.gib),
             members => format!("{members} members, {} GiB each", self.gib),
         }
+    }
+
+    /// The number of pairs of transactions that fill the store, if a "GiB" has `gib` bytes.
+    fn batches(self, gib: u64) -> u64 {
+        (self.gib * gib / VERSION_BYTES / objects::PER_TXN / 2).max(1)
     }
 
     /// The disk space for all members, if a "GiB" has `gib` bytes.
@@ -77,14 +84,15 @@ pub fn run(subjects: &[Subject; 2], options: &Options) -> anyhow::Result<()> {
     result
 }
 
-fn check_free_space(store: Store, dir: &Path, gib: u64) -> anyhow::Result<()> {
+/// Creates `dir`, and fails if the store does not fit there. A "GiB" has `gib` bytes.
+pub fn check_free_space(store: Store, dir: &Path, gib: u64) -> anyhow::Result<()> {
     let disk = fs::create_dir_all(dir).and_then(|()| Ok(rustix::fs::statvfs(dir)?));
     let disk = disk.map_err(|e| anyhow!("{}: {e}", dir.display()))?;
     let free = disk.f_bavail * disk.f_frsize;
     let needed = store.disk_bytes(gib);
     ensure!(
         free >= needed,
-        "--large: {}: the store needs {:.1} GiB in {}, but only {:.1} GiB are free",
+        "{}: the store needs {:.1} GiB in {}, but only {:.1} GiB are free",
         store.name(),
         needed as f64 / GIB,
         dir.display(),
@@ -100,14 +108,12 @@ fn measure(
     options: &Options,
     column: &mut Column,
 ) -> anyhow::Result<()> {
-    let bytes = store.gib * options.scale.gib;
-    let batches = (bytes / VERSION_BYTES / objects::PER_TXN / 2).max(1);
-    let objects = batches * objects::PER_TXN;
+    let objects = store.batches(options.scale.gib) * objects::PER_TXN;
     let run_phases = |server: &mut Server, subject: &Subject, figures: &mut Figures| {
         let time = options.scale.time;
         Run { server, subject, objects, time, limit: options.limit, figures }.all()
     };
-    let fill = || fill(store, etch, options, batches);
+    let fill = || fill(store, etch, options);
     let mut server = fill()?;
     column.notes.push(format!(
         "{objects} keys with two versions each, in a file of {:.1} GiB",
@@ -126,9 +132,9 @@ fn measure(
     run_phases(&mut server, etch, &mut column.etch)
 }
 
-/// Starts etch on empty directories, and writes `batches` pairs of transactions. Every fill of a
-/// store writes the same versions.
-fn fill(store: Store, etch: &Subject, options: &Options, batches: u64) -> anyhow::Result<Server> {
+/// Starts etch on empty directories, and fills the store. Every fill of a store writes the same versions.
+pub fn fill(store: Store, etch: &Subject, options: &Options) -> anyhow::Result<Server> {
+    let batches = store.batches(options.scale.gib);
     let began = Instant::now();
     let quota =
         format!("--quota-backend-bytes={}", 2 * store.disk_bytes(options.scale.gib) + (1 << 30));
@@ -136,7 +142,7 @@ fn fill(store: Store, etch: &Subject, options: &Options, batches: u64) -> anyhow
     // The fill is not measured, and the files are synced before the measured start.
     server.set_flags(vec![quota.clone(), "--unsafe-no-fsync".to_owned()]);
     server.begin(store.members)?;
-    server.set_flags(vec![quota]);
+    server.set_flags([&[quota], &options.flags[..]].concat());
     let mut engine = Engine::connect(server.addr(), 1)?;
     let retries = retrying::run(&mut engine, objects::history(), 2 * batches)?;
     server.wait_for_followers()?;

@@ -66,6 +66,11 @@ pub fn gets(objects: u64, seed: u64) -> Requests {
     drawn(&pb::RangeRequest { key: key().into(), ..Default::default() }, objects, seed)
 }
 
+/// Returns a list of the first `limit` objects.
+pub fn list(limit: i64) -> pb::RangeRequest {
+    pb::RangeRequest { key: PREFIX.into(), range_end: END.into(), limit, ..Default::default() }
+}
+
 /// Generates lists of 500 keys that start at a random object.
 pub fn pages(objects: u64, seed: u64) -> Requests {
     let key = key().into();

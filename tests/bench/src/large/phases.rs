@@ -66,8 +66,8 @@ impl Run<'_> {
         self.record(line, took.map_or(over, |took| Figure::Exact(took.as_secs_f64())));
     }
 
-    fn record_latency(&mut self, line: Line, outcome: &Outcome, percentile: f64) {
-        self.record(line, Figure::Exact(outcome.percentile(percentile) / 1e3));
+    fn record_p99(&mut self, line: Line, outcome: &Outcome) {
+        self.record(line, Figure::Exact(outcome.percentile(99.0) / 1e3));
     }
 
     fn record_memory(&mut self, line: Line) {
@@ -101,7 +101,7 @@ impl Run<'_> {
         let addr = self.server.addr();
         let limit = self.limit / SNAPSHOT_LIMIT_DIVISOR;
         let bytes = AtomicU64::new(0);
-        let took = self.beside_puts(report::SNAPSHOT_PUTS, limit, || {
+        let took = self.beside_puts(limit, || {
             call::drain_within(addr, SNAPSHOT, &pb::SnapshotRequest {}, &bytes, limit)
         })?;
         let speed = bytes.into_inner() as f64 / 1e6 / took.unwrap_or(limit).as_secs_f64();
@@ -115,7 +115,7 @@ impl Run<'_> {
         let leader = self.server.addr();
         let limit = self.limit;
         let learner = self.server.add_learner()?;
-        let took = self.beside_puts(report::REPLACEMENT_PUTS, limit, || {
+        let took = self.beside_puts(limit, || {
             let is_level = catch_up::wait_until_level(learner, leader, limit)?;
             is_level.then_some(()).ok_or_else(|| anyhow!("the new member has not caught up"))
         })?;
@@ -134,7 +134,7 @@ impl Run<'_> {
         let limit = self.limit;
         let revision = self.server.status()?.header.unwrap_or_default().revision;
         let request = pb::CompactionRequest { revision, physical: true };
-        let took = self.beside_puts(report::COMPACTION_PUTS, limit, || {
+        let took = self.beside_puts(limit, || {
             call::unary_within::<pb::CompactionResponse>(addr, COMPACT, &request, limit).map(drop)
         })?;
         self.record_time(report::COMPACTION, took);
@@ -174,18 +174,17 @@ impl Run<'_> {
             join(pages)?;
             anyhow::Ok((beside, join(cold)?))
         })?;
-        self.record_latency(report::HOT, &rest, 99.0);
-        self.record_latency(report::HOT_BESIDE, &beside, 99.0);
-        self.record_latency(report::COLD, &cold, 99.0);
+        self.record_p99(report::HOT, &rest);
+        self.record_p99(report::HOT_BESIDE, &beside);
+        self.record_p99(report::COLD, &cold);
         Ok(())
     }
 
     /// Runs the operation `work` during a load of 500 puts of 12 kB per second, while a lease is kept
-    /// alive, and records the tail latency of the puts. `work` must fail when `limit` has passed.
+    /// alive, and counts the failures. `work` must fail when `limit` has passed.
     /// Returns the duration of `work`, or `None` if it has reached the limit.
     fn beside_puts(
         &mut self,
-        tail: Line,
         limit: Duration,
         work: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<Option<Duration>> {
@@ -210,7 +209,6 @@ impl Run<'_> {
             is_done.store(true, Ordering::Relaxed);
             anyhow::Ok((took, join(puts)?, join(lease)?))
         })?;
-        self.record_latency(tail, &puts, 99.9);
         self.count(report::ELECTIONS, self.server.status()?.raft_term - term);
         self.count(report::LOST_LEASES, is_lost.into());
         self.count(report::REFUSED, puts.refused);

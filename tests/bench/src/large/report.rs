@@ -24,16 +24,13 @@ pub const HOT: Line = line("p99 of gets of cached keys, without other load", "ms
 pub const HOT_BESIDE: Line = line("p99 of gets of cached keys, during cold reads", "ms");
 pub const COLD: Line = line("p99 of cold gets", "ms");
 pub const SNAPSHOT_SPEED: Line = line("speed of a snapshot", "MB/s");
-pub const SNAPSHOT_PUTS: Line = line("p99.9 of 500 puts per second, during the snapshot", "ms");
 pub const REPLACEMENT: Line = line("time until the replacement of a member has caught up", "s");
-pub const REPLACEMENT_PUTS: Line = line("p99.9 of the puts, while the member catches up", "ms");
 pub const COMPACTION: Line = line("time for a compaction", "s");
-pub const COMPACTION_PUTS: Line = line("p99.9 of the puts, during the compaction", "ms");
 pub const ELECTIONS: Line = line("elections", "");
 pub const LOST_LEASES: Line = line("lost leases", "");
 pub const REFUSED: Line = line("refused puts", "");
 
-const LINES: [Line; 15] = [
+const LINES: [Line; 12] = [
     START,
     START_MEMORY,
     MEMORY,
@@ -41,11 +38,8 @@ const LINES: [Line; 15] = [
     HOT_BESIDE,
     COLD,
     SNAPSHOT_SPEED,
-    SNAPSHOT_PUTS,
     REPLACEMENT,
-    REPLACEMENT_PUTS,
     COMPACTION,
-    COMPACTION_PUTS,
     ELECTIONS,
     LOST_LEASES,
     REFUSED,

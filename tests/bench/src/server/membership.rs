@@ -54,7 +54,15 @@ impl Server {
     /// Removes a follower from the cluster, and deletes its data. Points clients at the leader.
     pub fn remove_follower(&mut self) -> anyhow::Result<()> {
         self.find_leader()?;
-        let at = self.follower();
+        self.remove(self.follower())
+    }
+
+    /// Like [`Self::remove_follower`], for the member that was added last.
+    pub fn remove_learner(&mut self) -> anyhow::Result<()> {
+        self.remove(self.members.len() - 1)
+    }
+
+    fn remove(&mut self, at: usize) -> anyhow::Result<()> {
         let id = self.members[at].status()?.header.unwrap_or_default().member_id;
         let request = pb::MemberRemoveRequest { id };
         self.change_members::<pb::MemberRemoveResponse>(MEMBER_REMOVE, &request)?;
