@@ -55,7 +55,6 @@ var manual = []walk{
 	{parts: []string{"docs/developers/json-api.md"}},
 	{parts: []string{"docs/operators/monitoring.md"}},
 	{parts: []string{"docs/operators/proxies.md"}},
-	{parts: []string{"docs/reference/proxy-details.md"}},
 	{parts: []string{"docs/operators/replicas.md"}},
 	{parts: []string{"docs/operators/usage.md"}},
 	onCluster("docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#nightly-backup", "docs/operators/backup.md#test-a-backup", "docs/operators/backup.md#restore-a-snapshot-by-hand",
