@@ -50,7 +50,7 @@ pub use gzip::packed_page;
 pub use http2::{InvalidBase64, check_binary};
 pub use limits::Limits;
 pub use local::LocalStream;
-pub use payload::{CollectedResponse, MessageBuf, Payload, PayloadSource, Run, RunBuf};
+pub use payload::{CollectedResponse, MessageBuf, Payload, PayloadSource};
 pub use plain::{BoxError, PlainBody};
 pub use responder::{Asked, LocalReply, Responder};
 pub use sniff::{Protocol, Rewind, sniff};

@@ -60,64 +60,8 @@ pub(crate) enum Kind {
     One(Bytes),
     /// Prefix and message, as [`MessageBuf`] makes them.
     Framed(Bytes),
-    /// Several messages, each preceded by its gRPC prefix.
-    Run(Run),
     Pieces(Vec<Bytes>),
     Lazy(Box<dyn PayloadSource>),
-}
-
-/// Several framed messages in one buffer, which can be sent on many streams: a clone shares the bytes.
-#[derive(Clone, Debug)]
-pub struct Run {
-    bytes: Bytes,
-    messages: usize,
-}
-
-impl Run {
-    /// Returns the total length of the messages in bytes, including their gRPC prefixes.
-    #[expect(clippy::len_without_is_empty, reason = "nobody makes a run of nothing")]
-    pub fn len(&self) -> usize {
-        self.bytes.len()
-    }
-
-    pub(crate) fn into_bytes(self) -> Bytes {
-        self.bytes
-    }
-}
-
-impl From<Run> for Payload {
-    fn from(run: Run) -> Payload {
-        Payload(Kind::Run(run))
-    }
-}
-
-/// A builder of a [`Run`], which holds several gRPC messages in one buffer.
-#[derive(Debug, Default)]
-pub struct RunBuf {
-    bytes: BytesMut,
-    messages: usize,
-}
-
-impl RunBuf {
-    /// The number of bytes that the gRPC prefix adds to each message.
-    pub const LEAST: usize = PREFIX;
-
-    /// Creates a builder with room for `n` bytes, including [`RunBuf::LEAST`] for each message.
-    pub fn with_capacity(n: usize) -> RunBuf {
-        RunBuf { bytes: BytesMut::with_capacity(n), messages: 0 }
-    }
-
-    /// Begins a message. The caller must append exactly `len` bytes to the returned buffer.
-    pub fn begin(&mut self, len: usize) -> &mut BytesMut {
-        self.messages += 1;
-        self.bytes.put_slice(&prefix(len));
-        &mut self.bytes
-    }
-
-    /// Returns the appended messages as a [`Run`].
-    pub fn end(self) -> Run {
-        Run { bytes: self.bytes.freeze(), messages: self.messages }
-    }
 }
 
 impl Payload {
@@ -141,44 +85,20 @@ impl Payload {
         match &self.0 {
             Kind::One(b) => b.len(),
             Kind::Framed(b) => b.len() - PREFIX,
-            Kind::Run(run) => run.len() - PREFIX * run.messages,
             Kind::Pieces(p) => p.iter().map(Bytes::len).sum(),
             Kind::Lazy(s) => s.total_len(),
         }
     }
 
-    /// Returns the message as contiguous bytes, copied if needed. Returns `None` for a [`Run`] of
-    /// messages, and for a message that is produced while it is sent.
+    /// Returns the message as contiguous bytes, copied if needed. Returns `None` for a message
+    /// that is produced while it is sent.
     pub fn message(&self) -> Option<Bytes> {
         match &self.0 {
             Kind::One(message) => Some(message.clone()),
             Kind::Framed(framed) => Some(framed.slice(PREFIX..)),
             Kind::Pieces(pieces) => Some(pieces.concat().into()),
-            Kind::Run(_) | Kind::Lazy(_) => None,
+            Kind::Lazy(_) => None,
         }
-    }
-
-    /// Returns the number of gRPC messages in the payload.
-    pub fn messages(&self) -> usize {
-        match &self.0 {
-            Kind::Run(run) => run.messages,
-            _ => 1,
-        }
-    }
-
-    /// Splits the payload into one payload for each gRPC message.
-    pub fn split(self) -> impl Iterator<Item = Payload> {
-        let (mut run, mut one) = match self.0 {
-            Kind::Run(run) => (run.bytes, None),
-            kind => (Bytes::new(), Some(Payload(kind))),
-        };
-        std::iter::from_fn(move || {
-            if run.len() < PREFIX {
-                return one.take();
-            }
-            let len = u32::from_be_bytes([run[1], run[2], run[3], run[4]]) as usize;
-            Some(Payload(Kind::Framed(run.split_to(run.len().min(PREFIX + len)))))
-        })
     }
 
     /// The message as contiguous bytes, copied if needed.
@@ -189,7 +109,6 @@ impl Payload {
                 framed.advance(PREFIX);
                 Ok(framed)
             }
-            Kind::Run(_) => Err(Status::internal("several messages are not one")),
             Kind::Pieces(pieces) => Ok(pieces.concat().into()),
             Kind::Lazy(mut source) => {
                 let mut whole = BytesMut::with_capacity(source.total_len());
@@ -427,20 +346,6 @@ mod tests {
             }
             assert_eq!(got, b"\0\0\0\0\x03cde");
         }
-    }
-
-    #[test]
-    fn a_run_is_its_messages() {
-        let mut run = RunBuf::with_capacity(64);
-        for message in ["", "abc", "d"] {
-            run.begin(message.len()).put_slice(message.as_bytes());
-        }
-        let payload = Payload::from(run.end());
-        assert_eq!((payload.messages(), payload.message_len()), (3, 4));
-        let each: Vec<Bytes> = payload.split().map(|p| p.into_bytes().expect("one")).collect();
-        assert_eq!(each, ["", "abc", "d"]);
-        let one = Payload::from(vec![1, 2]);
-        assert_eq!((one.messages(), one.split().count()), (1, 1));
     }
 
     #[tokio::test]

@@ -109,10 +109,10 @@ impl Shared {
         self.handler.stats()
     }
 
-    /// Counts messages that were accepted for sending, and their total length.
-    pub(crate) fn messages_out(&self, messages: usize, len: usize) {
-        self.stats().count_sent(messages, len);
-        self.mux.borrow_mut().sent.messages += messages as u64;
+    /// Counts a message of `len` bytes that was accepted for sending.
+    pub(crate) fn count_sent(&self, len: usize) {
+        self.stats().count_sent(len);
+        self.mux.borrow_mut().sent.messages += 1;
     }
 
     pub(crate) fn call_began(&self) {

@@ -61,9 +61,9 @@ impl Stats {
         self.message_bytes_in.add(len as u64);
     }
 
-    /// Counts response messages that have `len` bytes together.
-    pub fn count_sent(&self, messages: usize, len: usize) {
-        self.messages_out.add(messages as u64);
+    /// Counts a response message of `len` bytes.
+    pub fn count_sent(&self, len: usize) {
+        self.messages_out.add(1);
         self.message_bytes_out.add(len as u64);
     }
 }

@@ -157,7 +157,7 @@ impl StreamSender {
     }
 
     /// Queues several messages, and waits whenever the stream's send queue is full. Messages that
-    /// are written together share DATA frames.
+    /// are queued together share a write to the socket.
     pub async fn send_batch(
         &self,
         payloads: impl IntoIterator<Item = Payload>,
@@ -262,7 +262,7 @@ impl StreamSender {
             Destination::Connection(link) => link.queue(payloads),
             Destination::Local(outlet) if outlet.is_closed() => Err(cancelled()),
             Destination::Local(outlet) => {
-                payloads.into_iter().flat_map(Payload::split).for_each(|one| outlet.push(one));
+                payloads.into_iter().for_each(|one| outlet.push(one));
                 Ok(())
             }
         }
@@ -292,19 +292,16 @@ impl Link {
 
     fn queue(&self, payloads: impl IntoIterator<Item = Payload>) -> Result<(), Status> {
         self.open()?;
-        if self.call.content().is_compressed() {
-            for one in payloads.into_iter().flat_map(Payload::split) {
-                self.push(one.compressed()?)?;
-            }
-            return Ok(());
-        }
         payloads.into_iter().try_for_each(|payload| self.push(payload))
     }
 
-    fn push(&self, payload: Payload) -> Result<(), Status> {
+    fn push(&self, mut payload: Payload) -> Result<(), Status> {
+        if self.call.content().is_compressed() {
+            payload = payload.compressed()?;
+        }
         let shared = &self.call.shared;
         let len = payload.check(shared.limits.max_send_message)?;
-        shared.messages_out(payload.messages(), len);
+        shared.count_sent(len);
         shared.mux(|mux| mux.push(self.call.key, into_item(payload, len)));
         Ok(())
     }

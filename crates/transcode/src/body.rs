@@ -137,7 +137,7 @@ impl Body for Lines {
                 return Poll::Ready(None);
             }
             Ok(Some(message)) => {
-                self.handler.stats().count_sent(1, message.len());
+                self.handler.stats().count_sent(message.len());
                 line(&self.common, &self.endpoint, &message)
             }
             Err(status) => Err(status),

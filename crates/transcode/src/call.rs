@@ -174,7 +174,7 @@ impl<H: Handler> JsonHandler<H> {
 
     async fn written(&self, endpoint: &Endpoint, answer: CollectedResponse) -> Response<PlainBody> {
         let CollectedResponse { message, mut source } = answer;
-        self.handler.stats().count_sent(1, message.len());
+        self.handler.stats().count_sent(message.len());
         let text = if message.len() <= LARGE {
             converted(&self.common, endpoint.output, &message)
         } else {
@@ -254,7 +254,7 @@ impl<H: Handler> JsonHandler<H> {
     async fn lines(&self, endpoint: &Endpoint, mut stream: LocalStream) -> Response<PlainBody> {
         let first = match stream.next().await {
             Ok(Some(message)) => {
-                self.handler.stats().count_sent(1, message.len());
+                self.handler.stats().count_sent(message.len());
                 line(&self.common, endpoint, &message)
             }
             Ok(None) => return Response::new(whole("")),

@@ -1,6 +1,5 @@
 //! A message that is being split into DATA frames: stored pieces, or a source that produces them on demand.
 
-use std::collections::VecDeque;
 use std::task::Context;
 
 use bytes::{Buf, Bytes};
@@ -10,8 +9,8 @@ use super::output::{LARGE, Output};
 use crate::payload::{Chunk, PREFIX, PayloadSource, prefix};
 use crate::status::Status;
 
-/// The maximum number of bytes that a stream sends before the next stream's turn, or requests from
-/// a payload source at once.
+/// A stream's turn ends with the frame that reaches this many bytes. It is also the most that is
+/// requested from a payload source at once.
 pub(crate) const STEP: usize = 64 * 1024;
 
 /// The unsent part of an outgoing message.
@@ -42,6 +41,21 @@ impl Item {
             Item::Lazy(lazy) => lazy.remaining(),
         }
     }
+
+    /// Writes the next DATA frame of the message, of at most `window` bytes, and returns its payload
+    /// length. Returns 0 if a lazy message's source is not ready; the source then wakes `cx` later.
+    pub(crate) fn write_frame(
+        &mut self,
+        stream: u32,
+        window: usize,
+        out: &mut Output,
+        cx: &Context<'_>,
+    ) -> Result<usize, Status> {
+        match self {
+            Item::Chunk(chunk) => Ok(write_chunk(chunk, stream, window, out)),
+            Item::Lazy(lazy) => lazy.write(stream, window, out, cx),
+        }
+    }
 }
 
 impl Lazy {
@@ -49,14 +63,7 @@ impl Lazy {
         self.head.map_or(0, |head| head.len()) + self.carry.len() + self.left
     }
 
-    /// Returns whether the whole message has been written.
-    pub(crate) fn is_done(&self) -> bool {
-        self.remaining() == 0
-    }
-
-    /// Writes one DATA frame of at most `window` bytes, and returns its payload length. Returns 0
-    /// if the source is not ready; the source then wakes `cx` later.
-    pub(crate) fn write(
+    fn write(
         &mut self,
         stream: u32,
         window: usize,
@@ -111,14 +118,11 @@ impl Lazy {
     }
 }
 
-/// Moves the first `n` bytes of `items` into one DATA frame. `items` must begin with chunks of at
-/// least `n` bytes in total.
-pub(crate) fn write_chunks(items: &mut VecDeque<Item>, stream: u32, n: usize, out: &mut Output) {
+fn write_chunk(chunk: &mut Chunk, stream: u32, window: usize, out: &mut Output) -> usize {
+    let n = chunk.remaining().min(window).min(frame::MAX_FRAME);
     out.put(&frame::head(n, frame::kind::DATA, 0, stream));
     let mut left = n;
-    while left > 0
-        && let Some(Item::Chunk(chunk)) = items.front_mut()
-    {
+    while left > 0 {
         let step = left.min(chunk.chunk().len());
         if step < LARGE {
             out.put(&chunk.chunk()[..step]);
@@ -127,8 +131,6 @@ pub(crate) fn write_chunks(items: &mut VecDeque<Item>, stream: u32, n: usize, ou
             out.put_piece(chunk.piece(step));
         }
         left -= step;
-        if !chunk.has_remaining() {
-            items.pop_front();
-        }
     }
+    n
 }

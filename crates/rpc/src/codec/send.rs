@@ -1,17 +1,20 @@
 //! Encodes responses into frames. A small response is encoded at once if flow control allows it.
 //! Other responses are queued, and their streams send round-robin as the client's windows open.
 //! Large responses have the lowest priority, and `crate::quantum` sets their budget.
+//!
+//! As in etcd, each message begins a new DATA frame, and only the frame size or flow control splits
+//! a message that is in memory. Clients such as Erlang's eetcd decode one message from each frame.
 
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use http::HeaderMap;
 
 use super::Mux;
 use super::frame::{MAX_FRAME, Reason, flag, head, kind};
 use super::hpack::encode::Encoder;
-use super::item::{Item, STEP, write_chunks};
+use super::item::{Item, STEP};
 use super::output::Output;
 use super::streams::{Buffers, End, Key, Stream, remember};
 use crate::http2::ContentType;
@@ -64,7 +67,6 @@ impl Mux {
         self.out.put(&head(size, kind::DATA, 0, key.id));
         match payload.0 {
             Kind::Framed(framed) => self.out.put_piece(framed),
-            Kind::Run(run) => self.out.put_piece(run.into_bytes()),
             Kind::One(message) => {
                 self.out.put(&prefix(len));
                 self.out.put_piece(message);
@@ -315,7 +317,7 @@ impl Mux {
         if stream.send_window <= 0 {
             return Visit::Over;
         }
-        let window = stream.send_window.min(self.send_window).min(STEP as i64) as usize;
+        let window = stream.send_window.min(self.send_window) as usize;
         let (n, written) = more.write(key.id, window, &mut self.out, cx);
         stream.send_window -= n as i64;
         self.send_window -= n as i64;
@@ -425,7 +427,7 @@ impl Mux {
 }
 
 impl Buffers {
-    /// Writes as much queued data as the window allows, and returns the number of bytes.
+    /// Writes the frames of one turn, as far as the window allows, and returns the number of bytes.
     fn write(
         &mut self,
         id: u32,
@@ -434,45 +436,23 @@ impl Buffers {
         cx: &Context<'_>,
     ) -> (usize, Result<(), Status>) {
         let mut written = 0;
-        while self.queued > 0 && written < window {
-            match self.write_frame(id, window - written, out, cx) {
+        while written < window.min(STEP)
+            && let Some(item) = self.outbox.front_mut()
+        {
+            // The end of the turn never shortens a frame.
+            let room = (STEP - written).max(MAX_FRAME).min(window - written);
+            let n = match item.write_frame(id, room, out, cx) {
                 Ok(0) => break,
-                Ok(n) => {
-                    self.queued -= n;
-                    written += n;
-                }
+                Ok(n) => n,
                 Err(status) => return (written, Err(status)),
-            }
-        }
-        (written, Ok(()))
-    }
-
-    fn write_frame(
-        &mut self,
-        id: u32,
-        window: usize,
-        out: &mut Output,
-        cx: &Context<'_>,
-    ) -> Result<usize, Status> {
-        let room = window.min(MAX_FRAME);
-        let mut n = 0;
-        for item in &self.outbox {
-            let Item::Chunk(chunk) = item else { break };
-            n += chunk.remaining();
-            if n >= room {
-                break;
-            }
-        }
-        if n > 0 {
-            n = n.min(room);
-            write_chunks(&mut self.outbox, id, n, out);
-        } else if let Some(Item::Lazy(lazy)) = self.outbox.front_mut() {
-            n = lazy.write(id, window, out, cx)?;
-            if lazy.is_done() {
+            };
+            self.queued -= n;
+            written += n;
+            if item.remaining() == 0 {
                 self.outbox.pop_front();
             }
         }
-        Ok(n)
+        (written, Ok(()))
     }
 }
 

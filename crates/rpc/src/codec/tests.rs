@@ -464,6 +464,21 @@ fn a_source_that_is_not_ready_holds_its_stream_alone() {
 }
 
 #[test]
+fn the_end_of_a_turn_splits_no_message() {
+    let mut test = Test::new(Limits::default());
+    test.feed(&[setting(4, 1 << 20), window(0, 1 << 20), open(1, END)].concat())
+        .expect("a request");
+    let key = test.key();
+    test.out();
+    for _ in 0..100 {
+        test.mux.push(key, chunk(3_000, 7));
+    }
+    test.mux.push(key, chunk(MAX_FRAME + 1, 7));
+    let lens: Vec<usize> = test.out().iter().map(|frame| frame.payload.len()).collect();
+    assert_eq!(lens, [&[3_000; 100][..], &[MAX_FRAME, 1]].concat());
+}
+
+#[test]
 fn a_streams_window_holds_it_alone() {
     let mut test = Test::new(Limits::default());
     test.feed(&[setting(4, 3), open(1, END)].concat()).expect("a request");

@@ -1,9 +1,11 @@
 //! Streaming calls: both directions, back pressure, cancelling, deadlines.
 
+use crate::common::raw::{call_frames, greet, next_frame};
 use crate::common::*;
 use bytes::Bytes;
 use etch_rpc::*;
 use h2::client::{ResponseFuture, SendRequest};
+use tokio::io::AsyncWriteExt as _;
 
 async fn open(
     client: &SendRequest<Bytes>,
@@ -40,20 +42,15 @@ fn a_stream_refused_at_once_is_trailers_only() {
 }
 
 #[test]
-fn messages_of_a_batch_share_frames() {
+fn each_message_of_a_batch_has_its_own_frame() {
     run(async {
-        let (_served, client) = connect(Limits::default()).await;
-        let (response, _send) = open(&client, "Count").await;
-        let mut body = response.await.expect("response").into_body();
-        let mut bytes = Vec::new();
-        let mut frames = 0;
-        while let Some(data) = body.data().await {
-            bytes.extend_from_slice(&data.expect("data"));
-            frames += 1;
+        let (_served, mut io) = serve(Limits::default());
+        greet(&mut io).await;
+        io.write_all(&call_frames(1, "Count", b"", true)).await.expect("a call");
+        while next_frame(&mut io).await.expect("the headers").kind != 1 {}
+        for n in 0..1000u32 {
+            assert_eq!(next_frame(&mut io).await.expect("data").payload, frame(&n.to_be_bytes()));
         }
-        let want: Vec<u8> = (0..1000u32).flat_map(|n| frame(&n.to_be_bytes())).collect();
-        assert_eq!(bytes, want);
-        assert!(frames < 10, "{frames} frames");
     });
 }
 

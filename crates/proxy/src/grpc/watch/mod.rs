@@ -19,7 +19,7 @@ use etch_api::{Error, Method};
 use etch_os::metrics::Counter;
 use etch_rpc::client::check_length;
 use etch_rpc::stop::Stage;
-use etch_rpc::{CallInfo, MessageStream, Payload, RunBuf, Status, StreamSender};
+use etch_rpc::{CallInfo, MessageBuf, MessageStream, Payload, Status, StreamSender};
 use futures_util::FutureExt as _;
 use prost::encoding::int64;
 use tokio::sync::Notify;
@@ -46,15 +46,15 @@ const FLOOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// running calls, this is less than 1 s.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
 const REFRESH_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Watch responses of up to this many bytes are copied together into one buffer. Larger responses
-/// are sent without a copy.
+/// Watch responses of up to this many bytes are copied into a shared buffer. Larger responses are
+/// sent without a copy.
 const COPY_BYTES_MAX: usize = 4 << 10;
 /// The maximum size in bytes of a buffer into which small watch responses are copied.
-const RUN_BYTES: usize = 60 << 10;
+const BUFFER_BYTES: usize = 60 << 10;
 /// The protobuf field number of `watch_id` in a watch response.
 const ID_FIELD: u32 = 2;
-/// The maximum encoded length of the `watch_id` field, in bytes.
-const ID_BYTES: usize = 11;
+/// The maximum length of the gRPC prefix and the `watch_id` field of a response, in bytes.
+const HEAD_BYTES: usize = 16;
 
 /// The watch engine behind a lock, shared by the client watch streams of all threads.
 pub(super) struct Hub {
@@ -204,7 +204,9 @@ impl Watches {
                 for part in &batch.parts {
                     check_length(part.len(), proxy.shared.config.upstream_config.max_recv)?;
                     messages += ids.len();
-                    bytes += ids.len() * framed_len(part);
+                    if part.len() <= COPY_BYTES_MAX {
+                        bytes += ids.len() * (HEAD_BYTES + part.len());
+                    }
                 }
             }
             self.hub.events.add(events as u64);
@@ -254,36 +256,22 @@ fn decode(proxy: &Proxy, message: &Bytes) -> Result<Option<RequestUnion>, Status
     Ok(request.request_union)
 }
 
-fn framed_len(part: &Bytes) -> usize {
-    RunBuf::LEAST + ID_BYTES + part.len()
-}
-
-/// Encodes each response once for each of its watch IDs. `bytes` is the total size. Protobuf fields
-/// may come in any order, so the ID is prepended to the shared bytes.
-fn payloads(deliveries: &[Delivery], mut bytes: usize) -> impl Iterator<Item = Payload> {
+/// Encodes each response once for each of its watch IDs. `bytes` is the total size of the small
+/// responses. Protobuf fields may come in any order, so the ID is prepended to the shared bytes.
+fn payloads(deliveries: &[Delivery], bytes: usize) -> impl Iterator<Item = Payload> {
     let messages = deliveries.iter().flat_map(|Delivery { batch, ids }| {
         ids.iter().flat_map(|id| batch.parts.iter().map(move |part| (id, part)))
     });
-    let mut messages = messages.peekable();
-    std::iter::from_fn(move || {
-        if let Some((id, part)) = messages.next_if(|(_, part)| part.len() > COPY_BYTES_MAX) {
-            bytes -= framed_len(part);
+    let mut buffer = MessageBuf::with_capacity(bytes.min(BUFFER_BYTES));
+    messages.map(move |(id, part)| {
+        if part.len() > COPY_BYTES_MAX {
             let mut head = Vec::new();
             int64::encode(ID_FIELD, id, &mut head);
-            return Some(Payload::pieces(vec![head.into(), part.clone()]));
+            return Payload::pieces(vec![head.into(), part.clone()]);
         }
-        messages.peek()?;
-        let mut room = bytes.min(RUN_BYTES);
-        let mut run = RunBuf::with_capacity(room);
-        while let Some((id, part)) =
-            messages.next_if(|(_, part)| part.len() <= COPY_BYTES_MAX && framed_len(part) <= room)
-        {
-            room -= framed_len(part);
-            bytes -= framed_len(part);
-            let out = run.begin(int64::encoded_len(ID_FIELD, id) + part.len());
-            int64::encode(ID_FIELD, id, out);
-            out.put_slice(part);
-        }
-        Some(run.end().into())
+        let out = buffer.begin();
+        int64::encode(ID_FIELD, id, out);
+        out.put_slice(part);
+        buffer.end()
     })
 }
