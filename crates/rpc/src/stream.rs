@@ -129,6 +129,9 @@ fn cancelled() -> Status {
 }
 
 /// Sends the messages of one streaming call. Clones send on the same stream.
+///
+/// As in etcd, the response headers leave with the first message. Some clients take the headers of a
+/// watch stream as the sign that their watcher exists.
 #[derive(Clone)]
 pub struct StreamSender {
     to: Destination,
@@ -194,14 +197,6 @@ impl StreamSender {
         }
         self.wait(cx);
         Poll::Pending
-    }
-
-    /// Sends the response headers now, before any message.
-    pub fn send_headers(&self) -> Result<(), Status> {
-        match &self.to {
-            Destination::Connection(link) => link.open(),
-            Destination::Local(_) => Ok(()),
-        }
     }
 
     /// Marks this stream's messages as large, so that small responses on the same connection are
@@ -282,16 +277,11 @@ impl Link {
         self.call.shared.mux(|mux| mux.poll_gone(self.call.key, cx))
     }
 
-    fn open(&self) -> Result<(), Status> {
+    fn queue(&self, payloads: impl IntoIterator<Item = Payload>) -> Result<(), Status> {
         if self.is_closed() {
             return Err(cancelled());
         }
         self.call.shared.mux(|mux| mux.put_response(self.call.key, self.call.content()));
-        Ok(())
-    }
-
-    fn queue(&self, payloads: impl IntoIterator<Item = Payload>) -> Result<(), Status> {
-        self.open()?;
         payloads.into_iter().try_for_each(|payload| self.push(payload))
     }
 

@@ -111,8 +111,6 @@ async fn run(
     messages: &mut MessageStream,
     sender: &StreamSender,
 ) -> Result<(), Status> {
-    // Clients wait for the headers before they send their first request.
-    sender.send_headers()?;
     let mut out = Vec::new();
     let mut authorization = Authorization {
         permits: HashMap::new(),

@@ -192,7 +192,6 @@ impl Watches {
     }
 
     async fn write(&self, proxy: &Proxy, sender: &StreamSender) -> Result<(), Status> {
-        sender.send_headers()?;
         loop {
             sender.ready().await?;
             let deliveries = self.take().await?;
