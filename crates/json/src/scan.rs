@@ -8,6 +8,8 @@ use crate::text::quoted_byte;
 
 /// The maximum nesting depth, the same as in Go's JSON decoder.
 const MAX_DEPTH: usize = 10_000;
+/// After a longer value, the buffer is replaced. An idle stream would otherwise keep that memory.
+const KEPT_BYTES: usize = 16 << 10;
 
 /// Why a request body is not a sequence of JSON values, with the message of Go's `encoding/json`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,7 +90,11 @@ impl Values {
 
     fn take(&mut self) -> Bytes {
         self.scanner = Scanner::default();
-        self.buffer.split_to(std::mem::take(&mut self.looked)).freeze()
+        let value = self.buffer.split_to(std::mem::take(&mut self.looked)).freeze();
+        if value.len() > KEPT_BYTES {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
+        value
     }
 }
 
@@ -287,6 +293,15 @@ impl Scanner {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_value_leaves_none_of_its_memory_behind() {
+        let mut values = Values::default();
+        values.push(format!("{:?} {{", "v".repeat(1 << 20)).as_bytes());
+        let value = values.take_next().expect("valid").expect("a value");
+        assert!(value.is_unique());
+        assert_eq!(values.held(), 2);
+    }
 
     fn all(text: &[u8], step: usize) -> (Vec<String>, Option<String>) {
         let mut values = Values::default();

@@ -28,7 +28,7 @@ const SMALL_BYTES: usize = 4 << 20;
 const THROTTLE_FROM: usize = 16;
 /// If less than one full frame of a request arrives in this time, the request releases its
 /// process-wide permits, so that a stalled client does not block other clients.
-const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that a fully received request holds its permits. A write has timed out by then,
 /// but an election's `Campaign` call may stay unanswered for days.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -156,12 +156,12 @@ pub trait Handler: 'static {
         sender: StreamSender,
     ) -> LocalFuture<Status>;
 
-    /// Handles an HTTP/2 request that is not gRPC. The body has been read completely, and is at
-    /// most twice `max_recv_message` long. The default implementation refuses the request as Go's
-    /// gRPC server does.
+    /// Handles an HTTP/2 request that is not gRPC. The body may still be arriving, and the handler
+    /// must limit how much of the body it collects: see also [`crate::Buffered`]. The default
+    /// implementation refuses the request as Go's gRPC server does.
     fn plain(
         self: Rc<Self>,
-        request: http::Request<Bytes>,
+        request: http::Request<PlainBody>,
         _peer: Rc<Peer>,
     ) -> LocalFuture<http::Response<PlainBody>> {
         let answer = plain::not_grpc(request.headers());

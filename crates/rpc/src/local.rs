@@ -153,7 +153,7 @@ mod tests {
         let (requests, receiver) = mpsc::channel(4);
         let mut stream = local_stream(receiver, |m, s| Box::pin(echo(m, s)));
         for n in 0..3u8 {
-            requests.send(Bytes::from(vec![n])).await.expect("open");
+            requests.send(Ok(Bytes::from(vec![n]))).await.expect("open");
             assert_eq!(stream.next().await, Ok(Some(Bytes::from(vec![n]))));
         }
         drop(requests);
@@ -208,7 +208,7 @@ mod tests {
         ] {
             let (requests, receiver) = mpsc::channel(4);
             for message in sent {
-                requests.send(Bytes::from_static(message.as_bytes())).await.expect("room");
+                requests.send(Ok(Bytes::from_static(message.as_bytes()))).await.expect("room");
             }
             drop(requests);
             let mut stream = local_stream(receiver, |mut messages, sender| {

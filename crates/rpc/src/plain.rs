@@ -1,35 +1,31 @@
-//! HTTP/2 requests that are not gRPC, from curl and browsers: the body is read completely, the handler
-//! answers, the response is streamed. Each has a task of its own.
+//! HTTP/2 requests that are not gRPC, from curl and browsers: the handler reads the body as it
+//! arrives, and the response is streamed. Each request has a task of its own.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
 
-use crate::admission::{SMALL, Ticket, admit};
 use crate::call::Handler;
 use crate::codec::frame::Reason;
 use crate::codec::head::Head;
 use crate::codec::item::{Item, STEP};
-use crate::codec::send::Read;
 use crate::codec::streams::{End, Key};
 use crate::payload::Chunk;
-use crate::shared::{Held, Shared};
+use crate::plain_body::Upload;
+use crate::shared::Shared;
 use crate::status::{self, Code, Status};
 
-/// An error of a response body.
+/// An error of a body.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The body of an answer that is not gRPC.
+/// The body of a request or response that is not gRPC.
 pub type PlainBody = Pin<Box<dyn Body<Data = Bytes, Error = BoxError>>>;
-
-/// The body limit as a multiple of the message limit, since JSON is longer than protobuf.
-const INFLATION: usize = 2;
 
 /// The response of Go's gRPC server to a request that is not gRPC.
 pub(crate) fn not_grpc(headers: &HeaderMap) -> Response<PlainBody> {
@@ -90,29 +86,19 @@ impl Plain {
         head: Rc<Head>,
         timeout: Option<HeaderValue>,
     ) {
-        let (body, ticket) = match self.read_whole(head.length).await {
-            Ok(read) => read,
-            Err(BodyError::Refused(status)) => {
-                let mut response = Response::new(());
-                *response.status_mut() = status;
-                let (head, ()) = response.into_parts();
-                return self.shared.mux(|mux| mux.put_plain(self.key, &head, true));
-            }
-            Err(BodyError::Gone) => return,
-        };
         let wants_body = head.method != Method::HEAD;
-        let mut request = request(&head, body);
+        let upload = Upload::begin(self.shared.clone(), self.key, head.length);
+        let mut request = request(&head, &upload);
         if let Some(timeout) = timeout {
             // The codec has removed `grpc-timeout`. Put it back, since outside of gRPC it is an
             // ordinary header.
             request.headers_mut().insert("grpc-timeout", timeout);
         }
-        let mut answer = handler.plain(request, self.shared.peer.clone());
         let response = tokio::select! {
-            response = &mut answer => response,
+            response = handler.plain(request, self.shared.peer.clone()) => response,
             () = self.gone() => return,
         };
-        drop(ticket);
+        upload.answered().await;
         let (head, body) = response.into_parts();
         let ended = !wants_body || body.is_end_stream();
         self.shared.mux(|mux| mux.put_plain(self.key, &head, ended));
@@ -126,37 +112,6 @@ impl Plain {
 
     async fn gone(&self) {
         poll_fn(|cx| self.shared.mux(|mux| mux.poll_gone(self.key, cx))).await;
-    }
-
-    /// Reads the whole request body. Without a `content-length`, the request is first admitted as a
-    /// small request. If the body outgrows that size, the request acquires permits for the maximum
-    /// body size.
-    async fn read_whole(&self, length: Option<u64>) -> Result<(Bytes, Option<Ticket>), BodyError> {
-        let most = self.shared.limits.max_recv_message.saturating_mul(INFLATION);
-        let mut whole = BytesMut::new();
-        let mut held = Held::new(self.shared.clone());
-        // Allow one byte more than `content-length`, because some clients need an open flow-control
-        // window to end their stream.
-        let mut admitted = length.map_or(SMALL, |length| length.min(most as u64) as usize + 1);
-        let mut ticket = admit(&self.shared, self.key, admitted);
-        loop {
-            match poll_fn(|cx| self.shared.mux(|mux| mux.poll_read(self.key, cx))).await {
-                Read::Data(data) if whole.len() + data.len() > most => {
-                    return Err(BodyError::Refused(StatusCode::PAYLOAD_TOO_LARGE));
-                }
-                Read::Data(data) => {
-                    whole.extend_from_slice(&data);
-                    let too_many = |_| BodyError::Refused(StatusCode::SERVICE_UNAVAILABLE);
-                    held.set(whole.len()).map_err(too_many)?;
-                    if whole.len() >= admitted {
-                        admitted = most.saturating_add(1);
-                        ticket = admit(&self.shared, self.key, admitted);
-                    }
-                }
-                Read::End => return Ok((whole.freeze(), ticket)),
-                Read::Gone => return Err(BodyError::Gone),
-            }
-        }
     }
 
     async fn send_body(&self, mut body: PlainBody) {
@@ -191,17 +146,10 @@ impl Plain {
     }
 }
 
-/// Why the body of an HTTP request could not be read completely.
-enum BodyError {
-    /// The stream was closed or reset before the body was complete, for example because the client
-    /// canceled the request.
-    Gone,
-    /// The request is refused with this HTTP status.
-    Refused(StatusCode),
-}
-
-fn request(head: &Head, body: Bytes) -> Request<Bytes> {
-    let mut request = Request::new(body);
+fn request(head: &Head, upload: &Rc<Upload>) -> Request<PlainBody> {
+    let (body, buffered) = upload.body();
+    let mut request = Request::new(Box::pin(body) as PlainBody);
+    request.extensions_mut().insert(buffered);
     *request.method_mut() = head.method.clone();
     *request.uri_mut() = head.uri.clone();
     *request.version_mut() = Version::HTTP_2;

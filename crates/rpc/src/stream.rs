@@ -30,7 +30,7 @@ pub struct MessageStream(RequestReader);
 /// Where the requests of a call come from: an HTTP/2 stream, or a caller in this process.
 enum RequestReader {
     Connection(Received),
-    Local(mpsc::Receiver<Bytes>),
+    Local(mpsc::Receiver<Result<Bytes, Status>>),
 }
 
 /// Reads request messages from an HTTP/2 stream.
@@ -80,15 +80,15 @@ impl MessageStream {
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         match &mut self.0 {
             RequestReader::Connection(received) => received.poll_next(cx),
-            RequestReader::Local(receiver) => receiver.poll_recv(cx).map(Ok),
+            RequestReader::Local(receiver) => receiver.poll_recv(cx).map(Option::transpose),
         }
     }
 }
 
-/// Starts an in-process streaming call. `messages` supplies the requests, and dropping that
-/// channel's sender ends the request stream.
+/// Starts an in-process streaming call. `messages` supplies the requests, or the error for a request
+/// that cannot be received. Dropping that channel's sender ends the request stream.
 pub fn local_stream(
-    messages: mpsc::Receiver<Bytes>,
+    messages: mpsc::Receiver<Result<Bytes, Status>>,
     handler: impl FnOnce(MessageStream, StreamSender) -> LocalFuture<Status>,
 ) -> LocalStream {
     let outlet = Rc::new(Outlet::default());

@@ -7,7 +7,8 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use etch_json::{Endpoint, error_line, result_line};
-use etch_rpc::{BoxError, Handler, LocalStream, PayloadSource, PlainBody, Status};
+use etch_rpc::{BoxError, Buffered, Handler, LocalStream, PayloadSource, PlainBody, Status};
+use http::request::Parts;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::mpsc;
@@ -23,22 +24,29 @@ pub struct RequestBody {
     /// Whether the client ends the body without waiting for a response. True for HTTP, and false
     /// for WebSocket.
     ends: bool,
+    /// The memory account of a request over HTTP/2, where a connection can have many requests.
+    buffered: Option<Buffered>,
 }
 
 impl RequestBody {
     /// Wraps the body of an HTTP request.
-    pub fn new(body: PlainBody) -> Self {
-        Self { body, ends: true }
+    pub fn new(head: &Parts, body: PlainBody) -> Self {
+        Self { body, ends: true, buffered: head.extensions.get().cloned() }
     }
 
     /// Creates a body that reads from a channel, for requests that arrive over WebSocket.
     pub fn from_channel(receiver: mpsc::Receiver<Bytes>) -> Self {
-        Self { body: Box::pin(Channel(receiver)), ends: false }
+        Self { body: Box::pin(Channel(receiver)), ends: false, buffered: None }
     }
 
     /// Returns whether the requests arrive over WebSocket.
     pub fn is_websocket(&self) -> bool {
         !self.ends
+    }
+
+    /// Reports how many bytes of the earlier chunks the caller still keeps.
+    pub fn keeps(&self, bytes: usize) {
+        self.buffered.iter().for_each(|buffered| buffered.set(bytes));
     }
 
     /// Returns the next chunk, or `None` if the body has ended or the client has disconnected.

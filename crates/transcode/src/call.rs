@@ -19,8 +19,9 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::body::{Large, Lines, RequestBody, line};
 use crate::{Common, GRPC_CONTENT, JsonHandler, http_status, json, refused, whole};
 
-/// The maximum number of queued requests that a stream's handler has not read yet.
-const WAITING: usize = 16;
+/// The maximum number of queued requests that a stream's handler has not read yet. These requests
+/// count against no limit on memory.
+const WAITING: usize = 1;
 /// Responses larger than this many bytes are converted to JSON on a blocking thread, so that they
 /// do not delay other calls on the connection's thread.
 const LARGE: usize = 64 << 10;
@@ -33,6 +34,9 @@ static CONVERTING: Semaphore = Semaphore::const_new(AT_A_TIME);
 const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The largest ratio of a message's length in compact JSON to that in protobuf.
 const INFLATION: usize = 2;
+
+/// The requests of a stream, as its handler receives them.
+type Messages = mpsc::Receiver<Result<Bytes, Status>>;
 
 fn invalid_argument(why: impl std::fmt::Display) -> Status {
     Status::new(Code::InvalidArgument, why.to_string())
@@ -96,6 +100,7 @@ impl Requests {
             if self.ended {
                 return Ok(None);
             }
+            self.body.keeps(self.values.held());
             match self.body.next().await {
                 Some(bytes) => self.values.push(&bytes),
                 None => self.ended = true,
@@ -139,7 +144,7 @@ impl<H: Handler> JsonHandler<H> {
         if endpoint.server_streams {
             let (sender, receiver) = mpsc::channel(1);
             // The send cannot fail, because the new channel has room for one message.
-            let _ = sender.try_send(message);
+            let _ = sender.try_send(Ok(message));
             drop(sender);
             let stream = self.open(number, info, receiver);
             return self.lines(endpoint, stream).await;
@@ -195,7 +200,7 @@ impl<H: Handler> JsonHandler<H> {
         }
     }
 
-    fn open(&self, number: u16, info: CallInfo, messages: mpsc::Receiver<Bytes>) -> LocalStream {
+    fn open(&self, number: u16, info: CallInfo, messages: Messages) -> LocalStream {
         let handler = Rc::clone(&self.handler);
         let interrupted = self.interruption(number, &info);
         local_stream(messages, |messages, sender| {
@@ -210,16 +215,24 @@ impl<H: Handler> JsonHandler<H> {
     }
 
     /// Spawns a task that forwards a stream's requests to the returned channel. As in etcd, an
-    /// invalid request closes the request side of the stream.
-    fn feed(&self, mut requests: Requests, endpoint: Endpoint) -> mpsc::Receiver<Bytes> {
+    /// invalid request closes the request side of the stream, and a request that is too large ends the
+    /// call with an error.
+    fn feed(&self, mut requests: Requests, endpoint: Endpoint) -> Messages {
         let (sender, receiver) = mpsc::channel(WAITING);
         let common = Arc::clone(&self.common);
         let handler = Rc::clone(&self.handler);
         tokio::task::spawn_local(async move {
             let feeding = async {
-                while let Ok(Some(message)) = requests.next(&common, &endpoint).await {
+                loop {
+                    let message = match requests.next(&common, &endpoint).await {
+                        Ok(Some(message)) => message,
+                        Err(status) if status.code == Code::ResourceExhausted => {
+                            return drop(sender.send(Err(status)).await);
+                        }
+                        Ok(None) | Err(_) => return,
+                    };
                     handler.stats().count_received(message.len());
-                    if sender.send(message).await.is_err() {
+                    if sender.send(Ok(message)).await.is_err() {
                         return;
                     }
                 }

@@ -143,7 +143,7 @@ impl<H: Handler> JsonHandler<H> {
         } else if socket::is_asked_for(head) {
             self.socket(head)
         } else {
-            self.call(head, RequestBody::new(body)).await
+            self.call(head, RequestBody::new(head, body)).await
         }
     }
 

@@ -114,12 +114,12 @@ impl Handler for Front {
 
     fn plain(
         self: Rc<Self>,
-        request: http::Request<Bytes>,
+        request: http::Request<PlainBody>,
         peer: Rc<Peer>,
     ) -> LocalFuture<http::Response<PlainBody>> {
         Box::pin(async move {
             let (head, body) = request.into_parts();
-            super::pages::answer(&self, &peer, head, etch_transcode::page::whole(body)).await
+            super::pages::answer(&self, &peer, head, body).await
         })
     }
 

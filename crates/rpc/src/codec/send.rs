@@ -133,6 +133,11 @@ impl Mux {
         }
     }
 
+    /// Returns whether the stream's response headers were sent.
+    pub(crate) fn has_responded(&mut self, key: Key) -> bool {
+        self.streams.get(key).is_some_and(|stream| stream.opened)
+    }
+
     /// Writes the headers of a response that is not gRPC.
     pub(crate) fn put_plain(&mut self, key: Key, head: &http::response::Parts, ended: bool) {
         let Some(stream) = self.streams.get(key) else { return };

@@ -7,6 +7,7 @@ use crate::common::{frame, outcome, run};
 use bytes::Bytes;
 use etch_rpc::*;
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
+use http_body_util::{BodyExt as _, Full};
 use tokio::task::spawn_local;
 
 #[derive(Default)]
@@ -38,18 +39,18 @@ impl Handler for Keeper {
 
     fn plain(
         self: Rc<Self>,
-        request: Request<Bytes>,
+        request: Request<PlainBody>,
         _peer: Rc<Peer>,
     ) -> LocalFuture<http::Response<PlainBody>> {
         let mut said = format!("{} {}", request.method(), request.uri());
         for (name, value) in request.headers() {
             said += &format!("\n{name}: {}", value.to_str().expect("text"));
         }
-        let whole = [said.as_bytes(), b"\n", request.body()].concat();
-        let body = http_body_util::Full::new(Bytes::from(whole));
-        let body = http_body_util::BodyExt::map_err(body, |never| -> BoxError { match never {} });
-        let answer = http::Response::new(Box::pin(body) as PlainBody);
-        Box::pin(async move { answer })
+        Box::pin(async move {
+            let body = request.into_body().collect().await.expect("a body").to_bytes();
+            let whole = Full::new(Bytes::from([said.as_bytes(), b"\n", &body].concat()));
+            http::Response::new(Box::pin(whole.map_err(BoxError::from)) as PlainBody)
+        })
     }
 
     fn stats(&self) -> &Stats {

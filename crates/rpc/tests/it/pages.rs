@@ -14,7 +14,8 @@ use http_body_util::{BodyExt as _, Full};
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use tokio::task::{JoinHandle, spawn_local};
 
-/// A handler that echoes the body of a plain HTTP request after 2 s.
+/// A handler that echoes the body of a plain HTTP request after 2 s. `/stream` echoes each piece at
+/// once, `/keep` does so without releasing the pieces, and `/refuse` does not read the body.
 #[derive(Default)]
 struct Pages(Stats);
 
@@ -37,14 +38,25 @@ impl Handler for Pages {
 
     fn plain(
         self: Rc<Self>,
-        request: Request<Bytes>,
+        request: Request<PlainBody>,
         _peer: Rc<Peer>,
     ) -> LocalFuture<http::Response<PlainBody>> {
         Box::pin(async move {
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            let body =
-                Full::new(request.into_body()).map_err(|never| -> BoxError { match never {} });
-            http::Response::new(Box::pin(body) as PlainBody)
+            let (head, body) = request.into_parts();
+            let whole = |body| Box::pin(Full::new(body).map_err(BoxError::from)) as PlainBody;
+            http::Response::new(match head.uri.path() {
+                "/keep" => body,
+                "/stream" => Box::pin(body.map_frame(move |frame| {
+                    head.extensions.get::<Buffered>().expect("a count").set(0);
+                    frame
+                })),
+                "/refuse" => whole(Bytes::from_static(b"no")),
+                _ => {
+                    let body = body.collect().await.expect("a body").to_bytes();
+                    tokio::time::sleep(Duration::from_secs(2)).await;
+                    whole(body)
+                }
+            })
         })
     }
 
@@ -69,7 +81,11 @@ async fn connect(limits: Limits, stop: StopSignal) -> (JoinHandle<Closed>, SendR
 }
 
 fn post() -> Request<()> {
-    Request::post("http://host:1/page").body(()).expect("request")
+    post_to("page")
+}
+
+fn post_to(path: &str) -> Request<()> {
+    Request::post(format!("http://host:1/{path}")).body(()).expect("request")
 }
 
 #[test]
@@ -116,13 +132,58 @@ fn a_client_is_heard_while_it_takes_a_large_page_slowly() {
 }
 
 #[test]
-fn a_body_may_be_longer_than_a_message() {
+fn a_body_may_be_longer_than_the_admitted_bytes() {
     run(async {
-        let limits = Limits { max_recv_message: 10, ..Limits::default() };
+        let limits = Limits { max_recv_message: 100_000, ..Limits::default() };
         let (_closed, client) = connect(limits, StopSignal::default()).await;
-        for (len, status) in [(20, 200), (21, 413)] {
-            let answer = send(&client, post(), vec![b'x'; len].into()).await;
-            assert_eq!(answer.await.expect("response").status(), status, "{len}");
+        let answer = send(&client, post(), vec![b'x'; 300_000].into()).await;
+        let answer = tokio::time::timeout(Duration::from_secs(60), answer).await;
+        assert_eq!(answer.expect("the upload ends").expect("response").status(), 200);
+    });
+}
+
+#[test]
+fn an_open_request_is_answered_and_is_limited_only_by_what_the_handler_keeps() {
+    for (path, want) in [("stream", 100), ("keep", 20)] {
+        run(async {
+            let limits =
+                Limits { max_recv_message: 10_000, max_partial_bytes: 200_000, ..<_>::default() };
+            let (_closed, client) = connect(limits, StopSignal::default()).await;
+            let mut client = client.ready().await.expect("ready");
+            let (answer, mut request) = client.send_request(post_to(path), false).expect("send");
+            let mut response = answer.await.expect("response").into_body();
+            let mut echoed = 0;
+            while echoed < 100 * 10_000 {
+                if echoed % 10_000 == 0 {
+                    request.send_data(vec![b'x'; 10_000].into(), false).expect("data");
+                }
+                let Some(Ok(data)) = response.data().await else { break };
+                response.flow_control().release_capacity(data.len()).expect("a window");
+                echoed += data.len();
+            }
+            assert_eq!(echoed / 10_000, want, "{path}");
+        });
+    }
+}
+
+#[test]
+fn a_refusal_waits_for_the_end_of_an_upload_but_not_of_a_stream() {
+    run(async {
+        let (_closed, client) = connect(Limits::default(), StopSignal::default()).await;
+        for has_length in [true, false] {
+            let mut head = post_to("refuse");
+            if has_length {
+                head.headers_mut().insert("content-length", 5_000_000.into());
+            }
+            let mut client = client.clone().ready().await.expect("ready");
+            let (mut answer, mut request) = client.send_request(head, false).expect("send");
+            let early = tokio::time::timeout(Duration::from_secs(1), &mut answer).await;
+            assert_eq!(early.is_err(), has_length);
+            if has_length {
+                request.send_data(vec![b'x'; 5_000_000].into(), true).expect("data");
+                let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
+                assert_eq!(answer.expect("the upload ends").expect("response").status(), 200);
+            }
         }
     });
 }

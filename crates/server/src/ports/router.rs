@@ -116,13 +116,13 @@ impl Handler for NetHandler {
 
     fn plain(
         self: Rc<Self>,
-        request: http::Request<Bytes>,
+        request: http::Request<PlainBody>,
         peer: Rc<Peer>,
     ) -> LocalFuture<Response<PlainBody>> {
         Box::pin(async move {
             let pages = self.kind.pages();
             let router = HttpRouter::new(NetHandler::clone(&self), peer);
-            let (head, body) = request.map(whole).into_parts();
+            let (head, body) = request.into_parts();
             match router.respond(head, body).await {
                 Ok(response) => response,
                 Err((head, _)) => self.apis.site.respond(pages, &head).await.map(whole),

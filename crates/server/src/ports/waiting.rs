@@ -258,10 +258,10 @@ impl Handler for Refuser {
 
     fn plain(
         self: Rc<Self>,
-        request: Request<Bytes>,
+        request: Request<PlainBody>,
         peer: Rc<Peer>,
     ) -> LocalFuture<Response<PlainBody>> {
-        let (head, body) = request.map(whole).into_parts();
+        let (head, body) = request.into_parts();
         Box::pin(async move { self.respond(&peer, head, body).await })
     }
 

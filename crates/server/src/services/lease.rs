@@ -331,7 +331,7 @@ mod tests {
         let sent = ["a", "b", "c"].map(Bytes::from);
         let (requests, receiver) = mpsc::channel(sent.len());
         for request in sent.clone() {
-            requests.try_send(request).expect("there is room");
+            requests.try_send(Ok(request)).expect("there is room");
         }
         let mut stream = local_stream(receiver, |mut messages, sender| {
             Box::pin(async move {
