@@ -342,14 +342,14 @@ impl NetThreadState {
         }
     }
 
-    /// The task that checks for a leader once per election timeout. After a change of permissions, it
-    /// also wakes the watch streams, so that quiet watchers learn of a lost permission.
+    /// The task that checks for a leader once per election timeout. After a change of permissions or a
+    /// compaction, it also wakes the watch streams, so that quiet watchers learn of either.
     pub async fn leader_check_task(&self) {
-        let mut permissions = self.member.auth.generation();
+        let current = || (self.member.auth.generation(), self.member.store.compact_revision());
+        let mut seen = current();
         loop {
             tokio::time::sleep(Duration::from_millis(self.member.election_ms)).await;
-            let generation = self.member.auth.generation();
-            if std::mem::replace(&mut permissions, generation) != generation {
+            if std::mem::replace(&mut seen, current()) != seen {
                 self.streams.borrow().values().for_each(|stream| stream.notify_one());
             }
             let leaderless_checks =

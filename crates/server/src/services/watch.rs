@@ -128,9 +128,7 @@ async fn run(
     loop {
         state.tick(net.member.clock.now_ms());
         let is_dismissed = stop.has_reached(Stage::Dismissed);
-        if is_dismissed {
-            notify_quiet_watchers(net, call, &mut state);
-        }
+        notify_quiet_watchers(net, call, &mut state, is_dismissed);
         let polled;
         if is_cold {
             (state, out, polled) = poll_cold(net, state).await?;
@@ -184,10 +182,20 @@ async fn run(
 }
 
 /// Makes a progress notification due for the watchers that could otherwise not resume on a new stream.
-fn notify_quiet_watchers(net: &NetThreadState, call: &StreamCall, state: &mut StreamState) {
-    // Some clients of the JSON API fail on a response that has no events.
-    let includes_all = net.shared.limits.notifies_on_stop && !Metadata::of(&call.info).by_gateway;
-    state.notify_quiet_watchers(net.member.store.compact_revision(), includes_all);
+/// Until the stream `is_ending`, these are only the watchers that have asked for notifications.
+fn notify_quiet_watchers(
+    net: &NetThreadState,
+    call: &StreamCall,
+    state: &mut StreamState,
+    is_ending: bool,
+) {
+    let compacted = net.member.store.compact_revision();
+    state.notify_passed_watchers(compacted);
+    if is_ending {
+        // Some clients of the JSON API fail on a response that has no events.
+        let by_gateway = Metadata::of(&call.info).by_gateway;
+        state.notify_quiet_watchers(compacted, net.shared.limits.notifies_on_stop && !by_gateway);
+    }
 }
 
 /// Tells the quiet watchers of a denied stream their revision. Drops all other responses in `out`, which
@@ -199,7 +207,7 @@ async fn send_last_progress(
     mut out: Vec<OutMessage>,
     sender: &StreamSender,
 ) -> Result<(), Status> {
-    notify_quiet_watchers(net, call, state);
+    notify_quiet_watchers(net, call, state, true);
     // After an error, some watchers only lack their notification.
     let _ = state.poll_with(&CachedOnly(&net.member.store), POLL_BYTES_MAX, false, &mut out);
     let is_progress =

@@ -92,6 +92,8 @@ pub(super) struct Watcher {
     pub next: i64,
     /// The earliest revision from which its client may resume after a lost connection: the one after its last event.
     pub resumes_at: i64,
+    /// The revision of the watcher's last progress notification, or 0.
+    pub notified: i64,
     /// If the watcher is synced: its subscription's number, and its position in that subscription's
     /// watcher list.
     pub synced: Option<(u32, u32)>,
@@ -154,8 +156,10 @@ pub struct StreamState {
     /// The store's revision at the first poll after the newest progress request. The client may
     /// have read at that revision, so the answer waits until the hub has reached it.
     requested_at: Option<i64>,
-    /// Watchers whose periodic progress notification is due.
-    due: Vec<i64>,
+    /// Watchers whose progress notification is due.
+    due: BTreeSet<i64>,
+    /// The compacted revision at the last call of [`StreamState::notify_passed_watchers`].
+    compacted: i64,
     /// The compacted revision at the last call of [`StreamState::notify_quiet_watchers`].
     quiet_notified_at: Option<i64>,
     next_tick: u64,
@@ -199,7 +203,8 @@ impl StreamState {
             control: Vec::new(),
             manual: 0,
             requested_at: None,
-            due: Vec::new(),
+            due: BTreeSet::new(),
+            compacted: 0,
             quiet_notified_at: None,
             notifying: 0,
         }
@@ -243,6 +248,7 @@ impl StreamState {
             start: request.start_revision,
             next: request.start_revision,
             resumes_at: request.start_revision,
+            notified: 0,
             synced: None,
             progress: request.progress_notify.then_some(true),
         };
@@ -293,11 +299,10 @@ impl StreamState {
             return;
         }
         self.next_tick = now_ms + self.config.progress_interval_ms;
-        self.due.clear();
         for (&id, &at) in &self.ids {
             let watcher = self.watchers[at as usize].as_mut().expect("an id leads to a watcher");
             if watcher.progress == Some(true) {
-                self.due.push(id);
+                self.due.insert(id);
             }
             watcher.progress = watcher.progress.map(|_| true);
         }
@@ -310,13 +315,26 @@ impl StreamState {
         if self.quiet_notified_at.replace(compacted) == Some(compacted) {
             return;
         }
-        let is_quiet = |at: u32| {
-            let watcher = self.watcher(at);
+        self.make_due(|watcher| {
             watcher.resumes_at < compacted && (includes_all || watcher.progress.is_some())
-        };
-        let quiet: Vec<i64> =
-            self.ids.iter().filter(|(_, at)| is_quiet(**at)).map(|(id, _)| *id).collect();
-        self.due.extend(quiet);
+        });
+    }
+
+    /// Makes a progress notification due for each watcher that has asked for notifications, and whose client would
+    /// resume below the revision `compacted`. A further call has an effect only after another compaction.
+    pub fn notify_passed_watchers(&mut self, compacted: i64) {
+        if std::mem::replace(&mut self.compacted, compacted) != compacted && self.notifying > 0 {
+            // Some clients resume at the revision of a notification, not after it.
+            self.make_due(|watcher| {
+                watcher.progress.is_some() && watcher.resumes_at.max(watcher.notified) < compacted
+            });
+        }
+    }
+
+    fn make_due(&mut self, is_due: impl Fn(&Watcher) -> bool) {
+        let due = self.ids.iter().filter(|(_, at)| is_due(self.watcher(**at)));
+        let due: Vec<i64> = due.map(|(id, _)| *id).collect();
+        self.due.extend(due);
     }
 
     /// Returns the time at which [`tick`](Self::tick) should be called next, or `None` if no watcher wants periodic
@@ -423,15 +441,18 @@ impl StreamState {
             return true;
         };
         let notice = |watch_id| OutMessage { revision, watch_id, ..OutMessage::default() };
-        let mut waits = Vec::new();
         for id in std::mem::take(&mut self.due) {
-            match self.ids.get(&id).map(|&at| self.readiness(at, revision)) {
-                Some(Readiness::Ready) => out.push(notice(id)),
-                Some(Readiness::Shortly) => waits.push(id),
-                Some(Readiness::Behind | Readiness::Future) | None => {}
+            let Some(&at) = self.ids.get(&id) else { continue };
+            match self.readiness(at, revision) {
+                Readiness::Ready if revision >= self.compacted => {
+                    self.watcher_mut(at).notified = revision;
+                    out.push(notice(id));
+                }
+                // A compaction is published just before the hub reaches its revision.
+                Readiness::Ready | Readiness::Shortly => _ = self.due.insert(id),
+                Readiness::Behind | Readiness::Future => {}
             }
         }
-        self.due = waits;
         let mut worst = Readiness::Ready;
         if self.manual > 0 {
             if self.requested_at.is_some_and(|requested_at| revision < requested_at) {

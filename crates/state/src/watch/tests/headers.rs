@@ -9,10 +9,11 @@ fn headers(b: &mut Bench) -> Vec<(i64, Vec<i64>)> {
 
 #[test]
 fn no_kind_of_progress_goes_back_behind_a_delivered_event() {
-    let causes: [fn(&mut StreamState); 3] = [
+    let causes: [fn(&mut StreamState); 4] = [
         StreamState::request_progress,
         |stream| stream.tick(1 << 40),
         |stream| stream.notify_quiet_watchers(2, false),
+        |stream| stream.notify_passed_watchers(2),
     ];
     for cause in causes {
         let mut b = Bench::new(StreamConfig::default());
@@ -37,6 +38,43 @@ fn a_dismissed_watcher_is_notified_once_for_each_compaction() {
         b.stream.notify_quiet_watchers(compacted, true);
         assert_eq!(headers(&mut b), vec![(2, vec![]); notifications]);
     }
+}
+
+#[test]
+fn a_compaction_notifies_only_the_watchers_that_asked_and_that_it_has_passed() {
+    let mut b = Bench::new(StreamConfig::default());
+    for (key, progress_notify) in [("quiet", true), ("plain", false), ("busy", true)] {
+        b.create(WatchCreateRequest { progress_notify, ..watch(key, "") });
+    }
+    for key in ["x", "x", "busy"] {
+        b.put(key);
+    }
+    b.poll();
+    let notified = |b: &mut Bench, compacted| {
+        b.stream.notify_passed_watchers(compacted);
+        b.poll().iter().map(|r| (r.watch_id, r.header.unwrap().revision)).collect::<Vec<_>>()
+    };
+    assert_eq!(notified(&mut b, 2), [(0, 4)]);
+    assert_eq!(notified(&mut b, 2), []);
+    assert_eq!(notified(&mut b, 4), [], "the client resumes from the notification");
+    b.put("x");
+    b.put("x");
+    assert_eq!(notified(&mut b, 6), [(0, 6), (2, 6)]);
+    b.stream.notify_quiet_watchers(6, true);
+    assert_eq!(notified(&mut b, 6), [(0, 6), (1, 6), (2, 6)], "a stop notifies all");
+}
+
+#[test]
+fn a_notification_for_a_compaction_waits_until_the_hub_has_reached_the_compaction() {
+    let mut b = Bench::new(StreamConfig::default());
+    b.create(WatchCreateRequest { progress_notify: true, ..watch("a", "") });
+    let events = b.world.put("x");
+    b.stream.notify_passed_watchers(2);
+    let mut out = Vec::new();
+    b.stream.poll(&b.world, 1 << 20, &mut out).unwrap();
+    assert_eq!(out.len(), 0);
+    b.hub.notify(&events, 2);
+    assert_eq!(headers(&mut b), [(2, vec![])]);
 }
 
 #[test]
