@@ -1,7 +1,7 @@
 //! The leasing layer's cache of the keys that this client owns. Cached values are used only while
 //! the client's session is alive.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -17,9 +17,17 @@ pub(super) struct Cache(Mutex<Inner>);
 struct Inner {
     session: Option<Session>,
     owned: BTreeMap<Bytes, Owned>,
-    /// Keys that this client had to release while its request to acquire them was still in flight,
-    /// each with the create revision of its ownership key. Such keys must not be cached.
-    released: BTreeMap<Bytes, i64>,
+    /// The keys that this client is trying to acquire.
+    pending: BTreeMap<Bytes, Pending>,
+}
+
+/// The requests in flight that acquire one key. The event that ends an ownership can arrive before
+/// the response that begins it.
+#[derive(Default)]
+struct Pending {
+    requests: usize,
+    /// The revision of the last event that has ended an ownership of the key, or 0.
+    released: i64,
 }
 
 struct Owned {
@@ -28,19 +36,45 @@ struct Owned {
     answer: pb::RangeResponse,
 }
 
+/// A request in flight that acquires a key.
+pub(super) struct Acquisition<'a> {
+    cache: &'a Cache,
+    key: Bytes,
+}
+
+impl Acquisition<'_> {
+    /// Caches the value that was read when the ownership key was created, unless that ownership has
+    /// ended already.
+    pub fn succeed(self, session: &Session, created: i64, answer: &pb::RangeResponse) {
+        let mut inner = self.cache.lock();
+        let current = inner.session.as_ref().is_some_and(|s| s.lease() == session.lease());
+        if current && inner.pending[&self.key].released < created {
+            inner.owned.insert(self.key.clone(), Owned { created, answer: answer.clone() });
+        }
+    }
+}
+
+impl Drop for Acquisition<'_> {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut pending) = self.cache.lock().pending.entry(self.key.clone()) {
+            pending.get_mut().requests -= 1;
+            if pending.get().requests == 0 {
+                pending.remove();
+            }
+        }
+    }
+}
+
 impl Cache {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Clears the cache, and sets the session with which keys are acquired from now on.
-    pub fn own(&self, session: Session) {
-        *self.lock() = Inner { session: Some(session), ..Inner::default() };
-    }
-
-    /// Clears the cache and drops the session.
-    pub fn disown(&self) {
-        *self.lock() = Inner::default();
+    pub fn reset(&self, session: Option<Session>) {
+        let mut inner = self.lock();
+        inner.session = session;
+        inner.owned.clear();
     }
 
     /// Returns the session, unless its lease is lost.
@@ -55,22 +89,21 @@ impl Cache {
         inner.owned.get(key).map(|owned| owned.answer.clone())
     }
 
-    /// Caches the value that was read when the key was acquired.
-    pub fn insert(&self, session: &Session, key: &Bytes, created: i64, answer: &pb::RangeResponse) {
-        let mut inner = self.lock();
-        let current = inner.session.as_ref().is_some_and(|s| s.lease() == session.lease());
-        let already_wanted = inner.released.remove(key).is_some_and(|revision| revision == created);
-        if current && !already_wanted {
-            inner.owned.insert(key.clone(), Owned { created, answer: answer.clone() });
-        }
+    /// Registers a request that acquires `key`. Must be called before the request is sent.
+    pub fn acquire(&self, key: &Bytes) -> Acquisition<'_> {
+        self.lock().pending.entry(key.clone()).or_default().requests += 1;
+        Acquisition { cache: self, key: key.clone() }
     }
 
-    /// Evicts a key that another client wants to write.
-    pub fn release(&self, key: &Bytes, created: i64) {
+    /// Evicts a key whose ownership key was revoked or deleted at `revision`. An ownership that
+    /// began later stays.
+    pub fn release(&self, key: &[u8], revision: i64) {
         let mut inner = self.lock();
-        match inner.owned.get(key) {
-            Some(owned) if owned.created == created => _ = inner.owned.remove(key),
-            _ => _ = inner.released.insert(key.clone(), created),
+        if inner.owned.get(key).is_some_and(|owned| owned.created <= revision) {
+            inner.owned.remove(key);
+        }
+        if let Some(pending) = inner.pending.get_mut(key) {
+            pending.released = revision;
         }
     }
 

@@ -5,7 +5,8 @@
 //! attached to the lease of the owner's session. A write succeeds only if the written keys have no
 //! owner. A writer therefore first puts `REVOKE` into the ownership key, and the owner then drops
 //! its cached value and deletes the ownership key. Reads thus stay linearizable, and reads of owned
-//! keys need no round trip.
+//! keys need no round trip. If another client deletes an ownership key, the owner drops its cached
+//! value when that event arrives, and can return an old value until then.
 
 mod cache;
 mod guard;
@@ -103,7 +104,7 @@ async fn keep(shared: std::sync::Weak<Shared>, mut owning: OwnerSession) {
         }
         owning = loop {
             let Some(this) = shared.upgrade() else { return };
-            this.cache.disown();
+            this.cache.reset(None);
             match this.begin().await {
                 Ok(owning) => break owning,
                 Err(Error::Closed) => return,
@@ -124,22 +125,26 @@ impl Shared {
 
     async fn begin(&self) -> Result<OwnerSession> {
         let session = Session::new(&self.client).ttl(TTL).await?;
-        let revocations = self.client.watch(&self.prefix).prefix().no_delete().await?;
-        self.cache.own(session.clone());
+        let revocations = self.client.watch(&self.prefix).prefix().await?;
+        self.cache.reset(Some(session.clone()));
         Ok(OwnerSession { session, revocations })
     }
 
-    /// Releases the keys that other clients want to write.
+    /// Releases the keys that other clients want to write, or whose ownership keys are deleted.
     async fn release_requested(&self, session: &Session, events: Vec<crate::Event>) {
+        let mut revoked = Vec::new();
         for event in events {
-            let is_put = event.r#type() == EventType::Put;
-            let Some(kv) = event.kv.filter(|kv| is_put && kv.value == REVOKE) else { continue };
-            if kv.lease != session.lease() {
-                continue;
+            let is_delete = event.r#type() == EventType::Delete;
+            let Some(kv) = event.kv else { continue };
+            let is_revoked = kv.value == REVOKE && kv.lease == session.lease();
+            if is_delete || is_revoked {
+                self.cache.release(&kv.key[self.prefix.len()..], kv.mod_revision);
             }
-            // Evict the cached value first: other clients may write as soon as the ownership key is
-            // deleted.
-            self.cache.release(&kv.key.slice(self.prefix.len()..), kv.create_revision);
+            revoked.extend(is_revoked.then_some(kv));
+        }
+        // The cached values are evicted first: other clients may write as soon as an ownership key is
+        // deleted.
+        for kv in revoked {
             let ours = Compare::create_revision(&kv.key).equal(kv.create_revision);
             let done = self.client.txn().when(ours).then(delete(&kv.key)).await;
             if let Err(error) = done {
@@ -158,6 +163,7 @@ impl Shared {
     ) -> Result<pb::RangeResponse> {
         let owner_key = self.owner_key(&request.key);
         let client = self.client.with_options(options);
+        let acquisition = self.cache.acquire(&request.key);
         let mut answer = client
             .txn()
             .when(Compare::version(&owner_key).equal(0))
@@ -173,7 +179,7 @@ impl Shared {
         };
         range.header = Some(header);
         if answer.succeeded {
-            self.cache.insert(session, &request.key, header.revision, &range);
+            acquisition.succeed(session, header.revision, &range);
         }
         Ok(range)
     }
@@ -264,10 +270,14 @@ impl Kv for Leasing {
             if let Some(known) = shared.cache.get(&request.key) {
                 return Ok(known);
             }
-            match shared.cache.session() {
-                Some(session) => shared.acquire(options, request, &session).await,
-                None => shared.client.kv().range(options, request).await,
+            if let Some(session) = shared.cache.session() {
+                match shared.acquire(options.clone(), request.clone(), &session).await {
+                    // The session notices the end of its lease only at the next renewal.
+                    Err(error) if error.is(EtcdError::LeaseNotFound) => {}
+                    read => return read,
+                }
             }
+            shared.client.kv().range(options, request).await
         })
     }
 

@@ -96,6 +96,30 @@ fn owned_keys_are_answered_from_memory_and_given_back_for_writes() {
 }
 
 #[test]
+fn a_key_is_not_answered_from_memory_after_its_ownership_key_is_deleted() {
+    each(async |server| {
+        let client = server.client().await;
+        let one = client.leasing("own/").await.expect("leasing");
+        let two = server.client().await.leasing("own/").await.expect("leasing");
+        two.put("a", "old").await.expect("put");
+        one.get("a").await.expect("get");
+        two.delete("m").from_key().await.expect("delete");
+        two.put("a", "new").await.expect("put");
+        let reads = async |value: &str| {
+            until("the owner reads the key again", || async {
+                one.get("a").await.expect("get").kvs[0].value == value
+            })
+            .await;
+        };
+        reads("new").await;
+        let owner = client.get("own/a").await.expect("get").kvs[0].lease;
+        client.lease_revoke(owner).await.expect("revoke");
+        two.put("a", "newer").await.expect("put");
+        reads("newer").await;
+    });
+}
+
+#[test]
 fn a_key_with_a_lease_is_not_answered_from_memory() {
     each(async |server| {
         let client = server.client().await;
