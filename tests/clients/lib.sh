@@ -21,33 +21,48 @@ python_tools() {
   printf '%s\n' "$want" >"$venv/.made"
 }
 
-server_pid=""
+pids=()
 server_dir=""
 
-# start_server starts a fresh server and sets $port and $server_pid.
-start_server() {
-  server_dir=$(mktemp -d)
-  port=$(python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
-  "$etch" --data-dir="$server_dir/data" --listen-client-urls="http://127.0.0.1:$port" \
-    --advertise-client-urls="http://127.0.0.1:$port" --listen-peer-urls=http://127.0.0.1:0 \
-    >"$server_dir/log" 2>&1 &
-  server_pid=$!
+free_port() {
+  python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
+}
+
+# start_etch READY ARGUMENT... runs the program until stop_server, and waits for the log line READY.
+start_etch() {
+  local log=$server_dir/${#pids[@]}.log
+  "$etch" "${@:2}" >"$log" 2>&1 &
+  pids+=($!)
   trap stop_server EXIT
   for _ in $(seq 600); do
-    grep -q 'ready to serve client requests' "$server_dir/log" && return
-    kill -0 "$server_pid" 2>/dev/null || break
+    grep -qs "$1" "$log" && return
+    kill -0 $! 2>/dev/null || break
     sleep 0.1
   done
   echo "the server does not serve:" >&2
-  tail -20 "$server_dir/log" >&2
+  tail -20 "$log" >&2
   return 1
 }
 
+# start_server starts a fresh server and sets $port.
+start_server() {
+  server_dir=$(mktemp -d)
+  port=$(free_port)
+  start_etch 'ready to serve client requests' --data-dir="$server_dir/data" --listen-peer-urls=http://127.0.0.1:0 \
+    --listen-client-urls="http://127.0.0.1:$port" --advertise-client-urls="http://127.0.0.1:$port"
+}
+
+# start_proxy starts a gRPC proxy in front of the server and sets $proxy_port.
+start_proxy() {
+  proxy_port=$(free_port)
+  start_etch 'started gRPC proxy' grpc-proxy start --endpoints="127.0.0.1:$port" --listen-addr="127.0.0.1:$proxy_port"
+}
+
 stop_server() {
-  [ -n "$server_pid" ] || return 0
-  kill "$server_pid" 2>/dev/null || true
-  wait "$server_pid" 2>/dev/null || true
-  server_pid=""
+  [ ${#pids[@]} -gt 0 ] || return 0
+  kill "${pids[@]}" 2>/dev/null || true
+  wait "${pids[@]}" 2>/dev/null || true
+  pids=()
   rm -rf "$server_dir"
 }
 

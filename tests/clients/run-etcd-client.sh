@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests and the examples of the Rust crate etcd-client, which ship in
-# the crate, against etch.
+# the crate, against etch. One test of our own uses the gRPC proxy too.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 
@@ -19,22 +19,26 @@ source=$work/etcd-client
 rm -rf "$source"
 cp -r "$(dirname "$manifest")" "$source"
 chmod -R u+w "$source"
-printf '\n[workspace]\n' >>"$source/Cargo.toml"
+cp "$root/tests/clients/etcd-client/open_watch.rs" "$source/tests"
+printf '\n[[test]]\nname = "open_watch"\n\n[workspace]\n' >>"$source/Cargo.toml"
 
 start_server
+start_proxy
+export MEMBER=127.0.0.1:$port PROXY=127.0.0.1:$proxy_port
 # The tests name a fixed port; give them this server's.
 grep -rl 2379 "$source/tests" "$source/examples" | xargs sed -i "s/localhost:2379/127.0.0.1:$port/g; s/127\.0\.0\.1:2379/127.0.0.1:$port/g; s/\[::1\]:2379/127.0.0.1:$port/g"
 cd "$source"
 export CARGO_TARGET_DIR=$work/etcd-client-target
 # Only what is run, and nothing that only a debugger reads.
 export CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0 CARGO_INCREMENTAL=0
-cargo test --locked --quiet --no-run --test client --test namespace --examples
+tests=(--test open_watch --test client --test namespace)
+cargo test --locked --quiet --no-run "${tests[@]}" --examples
 : >"$work/etcd-client.log"
 # One at a time: alarms and users of one test are seen by the others.
-timeout 600 cargo test --locked --test client --test namespace --no-fail-fast -- --include-ignored --skip test_cluster --test-threads=1 \
+timeout 600 cargo test --locked "${tests[@]}" --no-fail-fast -- --include-ignored --skip test_cluster --test-threads=1 \
   >>"$work/etcd-client.log" 2>&1 || true
 # A test that hangs is neither ok nor FAILED.
-[ "$(grep -c '^test result:' "$work/etcd-client.log")" -eq 2 ] || { echo "the tests did not end" && exit 1; }
+[ "$(grep -c '^test result:' "$work/etcd-client.log")" -eq 3 ] || { echo "the tests did not end" && exit 1; }
 echo "NOT CHECKED: test_cluster of the crate etcd-client, which adds members that never start"
 for example in kv lease lock maintenance namespace watch election auth auth_role auth_user cluster; do
   if timeout 60 cargo run --locked --quiet --example "$example" >>"$work/etcd-client.log" 2>&1; then
