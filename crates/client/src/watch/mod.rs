@@ -197,7 +197,8 @@ impl Watch {
         self
     }
 
-    /// Requests periodic progress notifications while there are no events.
+    /// Requests progress notifications while there are no events: periodically, and from etch also
+    /// after a compaction. The watch resumes from the last notification.
     pub fn progress_notify(mut self) -> Watch {
         self.spec.create.progress_notify = true;
         self

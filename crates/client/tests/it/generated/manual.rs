@@ -41,7 +41,7 @@ use std::collections::BTreeMap;
 loop {
     tokio::time::sleep(std::time::Duration::from_millis(100)).await; // limits the retries
     let Ok(list) = client.get("shop/config/").prefix().await else { continue };
-    let watch = client.watch("shop/config/").prefix().rev(list.revision() + 1);
+    let watch = client.watch("shop/config/").prefix().rev(list.revision() + 1).progress_notify();
     let mut config: BTreeMap<_, _> = list.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
     println!("{config:?}");
 
