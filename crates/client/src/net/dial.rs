@@ -115,8 +115,9 @@ impl Dialer {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new());
         // The connection's flow control window is larger than a stream's, so that one unread stream
-        // cannot starve the other streams.
-        builder.initial_stream_window_size(1 << 20).initial_connection_window_size(8 << 20);
+        // cannot starve the other streams. `h2` also closes a connection whose unread small frames
+        // cost more than half of that window. A stream full of the smallest responses costs 7 MiB.
+        builder.initial_stream_window_size(1 << 20).initial_connection_window_size(32 << 20);
         if !self.keep_alive_time.is_zero() {
             builder
                 .keep_alive_interval(self.keep_alive_time)
