@@ -80,3 +80,7 @@ check_keys latest 1800000000047 1c4a5d3f7b9575ce207979626d0c167c9aa0cc47a9783252
 unpack 87f43eee
 archive verify --all >/dev/null
 check_keys latest 44 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656
+
+unpack 366f263a
+archive verify --all >/dev/null
+check_keys latest 44 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656

@@ -18,3 +18,4 @@ check export-1.jsonl "$(printf 'a/binary\n\0\377\na/leased\n\na/text\n"ü😀"\r
 check export-29a3b2b7.jsonl.xz 48a9179574f4025ee95105d451c12fd8229b299bbf8d1b7e7955c20fa0258d8b
 check export-0741c1f4.jsonl.xz 1c4a5d3f7b9575ce207979626d0c167c9aa0cc47a9783252ef751af1ad49699f
 check export-87f43eee.jsonl.xz 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656
+check export-366f263a.jsonl.xz 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656

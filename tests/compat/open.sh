@@ -33,8 +33,10 @@ check 29a3b2b7 46 730340047 48a9179574f4025ee95105d451c12fd8229b299bbf8d1b7e7955
 # A member that was restored with a raised revision and has large values, after kill -9.
 check 0741c1f4 1800000000047 1866852559 1c4a5d3f7b9575ce207979626d0c167c9aa0cc47a9783252ef751af1ad49699f \
   1800000000030 value-23
-# A member of three with an archive, after kill -9.
+# Members of three with an archive, after kill -9.
 check 87f43eee 44 1143869873 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656 30 value-23 \
+  --force-new-cluster
+check 366f263a 44 1310567215 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656 30 value-23 \
   --force-new-cluster
 check checksums-1 127 843841549 8928ea938a126fcbebc099f587dded1a9afdfa9478c810df93b9b3f723f3b047 122 value-3
 
