@@ -78,7 +78,15 @@ impl Disk for RealDisk {
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)
+        match DirBuilder::new().recursive(true).mode(0o700).create(dir) {
+            // The standard library also returns this error if its lookup of an existing directory fails.
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => match std::fs::metadata(dir) {
+                Ok(metadata) if metadata.is_dir() => Ok(()),
+                Err(lookup) if lookup.kind() != io::ErrorKind::NotFound => Err(lookup),
+                _ => Err(e),
+            },
+            done => done,
+        }
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
