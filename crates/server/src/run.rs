@@ -20,7 +20,7 @@
 //! the connections with the other members and commits the database.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -298,7 +298,7 @@ impl Supervisor {
     fn wait_for_ports(&self) {
         const POLL_INTERVAL: Duration = Duration::from_millis(1);
         let Some(join) = &self.shared.join else { return };
-        while join.stand_ins.load(Ordering::Acquire) > 0 {
+        while join.has_stand_in() {
             if self.shared.member.lifecycle.wait(POLL_INTERVAL, Progress::is_ending).is_ending() {
                 return;
             }

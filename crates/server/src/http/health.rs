@@ -254,6 +254,10 @@ impl<M: Member> Site<M> {
                 Some(join) if !join.report.borrow().is_ready => {
                     Err(CheckError::NotReady(join.describe()))
                 }
+                // The metrics port opens before the member has taken over the client ports.
+                Some(join) if join.has_stand_in() => {
+                    Err(CheckError::NotReady("the client ports are not open".into()))
+                }
                 _ => Ok(()),
             },
             Check::Stopping => Err(CheckError::Stopping),

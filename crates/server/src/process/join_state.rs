@@ -3,7 +3,7 @@
 //! outlives the members that the process starts.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -112,7 +112,7 @@ pub struct JoinState {
     requests: mpsc::Sender<(Request, Reply)>,
     list: Mutex<ListCache>,
     current: Mutex<ProcessState>,
-    /// How often the state has become `Damaged`.
+    /// How often this process has replaced damaged data.
     repairs: Arc<Counter>,
     /// How many times this replica has begun to copy the database of a source.
     pub copies: Counter,
@@ -288,7 +288,6 @@ impl JoinState {
             !matches!(state, State::Voter | State::Observer | State::Replica | State::Empty);
         let since = self.current().waiting_since.unwrap_or_else(Instant::now);
         self.current().waiting_since = waits.then_some(since);
-        self.repairs.add((state == State::Damaged && last.state != state).into());
         let is_wrong = matches!(state, State::Damaged | State::Removed | State::Held);
         let level = if is_wrong { Level::Warn } else { Level::Info };
         let message = match self.config.mode() {
@@ -300,12 +299,18 @@ impl JoinState {
 
     /// Records that the process is replacing damaged data now. Blocks while it writes a file.
     pub fn record_repair(&self) {
+        self.repairs.add(1);
         let mut repairs = self.current().repaired_at.clone();
         repair_log::add(&mut repairs, unix_ms() / 1000);
         if let Err(error) = repair_log::write(&self.config.data_dir, &repairs) {
             log_warn!(self.log, "cannot record the repair in the data directory", "error" => error.to_string());
         }
         self.current().repaired_at = repairs;
+    }
+
+    /// Whether `ports::waiting` still accepts connections, and refuses their calls.
+    pub fn has_stand_in(&self) -> bool {
+        self.stand_ins.load(Ordering::Acquire) > 0
     }
 
     /// The state and its reason in one line.
