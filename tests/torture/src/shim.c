@@ -6,23 +6,32 @@
  * part; clocks that leap. Not here: when any of that happens (the driver writes it into a shared page).
  *
  * The page is an array of 64 bit words, see shim.rs. The driver fills in all words, the generation last.
- * Not seen here: fallocate, which the server calls without libc. What it does counts as durable at once.
+ * These faults do not see fallocate, which the server calls without libc. What it does counts as durable at once.
+ *
+ * TestSyscallSweep in tests/interop needs no page, and sees the calls without libc too: see "one failing system call".
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <fnmatch.h>
 #include <limits.h>
+#include <linux/filter.h>
 #include <linux/futex.h>
+#include <linux/seccomp.h>
 #include <pthread.h>
+#include <semaphore.h>
 #include <signal.h>
 #include <stdarg.h>
 #include <stdatomic.h>
+#include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
@@ -498,6 +507,96 @@ long syscall(long number, ...) {
     return real_syscall(number, a[0], a[1], a[2], a[3], a[4], a[5]);
 }
 
+/* ---- one failing system call ---- */
+
+/*
+ * A seccomp filter lets one thread decide on each file system call of all other threads. The thread appends a line
+ * "CALL PATH" to the file TORTURE_CALLS for each call below TORTURE_ROOT. With TORTURE_FAIL="ERRNO N PATTERN", the N-th
+ * call whose line matches the shell pattern fails, and its line begins with "!".
+ */
+
+/* The positions of the arguments that name the call's file, or -1. */
+#define CALL(name, fd, path) { SYS_##name, #name, fd, path }
+static const struct call { unsigned number; const char *name; int fd, path; } calls[] = {
+    CALL(openat, 0, 1), CALL(statx, 0, 1), CALL(newfstatat, 0, 1), CALL(faccessat, 0, 1), CALL(readlinkat, 0, 1),
+    CALL(mkdirat, 0, 1), CALL(unlinkat, 0, 1), CALL(linkat, 0, 1), CALL(renameat, 0, 1), CALL(renameat2, 0, 1),
+    CALL(fchmodat, 0, 1), CALL(fchownat, 0, 1), CALL(statfs, -1, 0), CALL(fstatfs, 0, -1), CALL(fstat, 0, -1),
+    CALL(getdents64, 0, -1), CALL(read, 0, -1), CALL(readv, 0, -1), CALL(pread64, 0, -1), CALL(write, 0, -1),
+    CALL(writev, 0, -1), CALL(pwrite64, 0, -1), CALL(fsync, 0, -1), CALL(fdatasync, 0, -1), CALL(sync_file_range, 0, -1),
+    CALL(fallocate, 0, -1), CALL(ftruncate, 0, -1), CALL(fadvise64, 0, -1), CALL(flock, 0, -1), CALL(fchmod, 0, -1),
+    CALL(fchown, 0, -1), CALL(copy_file_range, 0, -1), CALL(mmap, 4, -1),
+#ifdef SYS_open
+    CALL(open, -1, 0), CALL(stat, -1, 0), CALL(lstat, -1, 0), CALL(access, -1, 0), CALL(readlink, -1, 0), CALL(mkdir, -1, 0),
+    CALL(rmdir, -1, 0), CALL(unlink, -1, 0), CALL(link, -1, 0), CALL(rename, -1, 0), CALL(chmod, -1, 0), CALL(chown, -1, 0),
+#endif
+};
+enum { CALLS = sizeof calls / sizeof *calls };
+
+static struct { int listener, trace, error, countdown; char pattern[256]; sem_t is_filtered; } sweep;
+
+/* Writes the absolute path of the call's file. A relative path without a descriptor is left relative. */
+static void path_of(const struct call *call, const __u64 *args, char *path) {
+    const char *given = call->path >= 0 && args[call->path] ? (const char *)args[call->path] : "";
+    int fd = call->fd >= 0 && *given != '/' ? (int)args[call->fd] : -1;
+    /* The scrub opens the database again through this name. */
+    if (sscanf(given, "/proc/self/fd/%d", &fd) == 1) given = "";
+    char link[64];
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    ssize_t n = fd < 0 ? 0 : readlink(link, path, PATH_MAX - 1);
+    if (n < 0) n = 0;
+    snprintf(path + n, PATH_MAX - n, "%s%s", n && *given ? "/" : "", given);
+}
+
+/* Records the call, and returns the error with which it fails, or 0. */
+static int error_of(const struct seccomp_data *data) {
+    const struct call *call = calls;
+    while (call->number != (unsigned)data->nr) call++;
+    char path[PATH_MAX], line[PATH_MAX + 64];
+    path_of(call, data->args, path);
+    if (!in_root(path)) return 0;
+    int len = snprintf(line, sizeof line, "!%s .%s", call->name, path + root_len);
+    int fails = sweep.countdown && fnmatch(sweep.pattern, line + 1, 0) == 0 && --sweep.countdown == 0;
+    line[len++] = '\n';
+    if (real_write(sweep.trace, line + !fails, len - !fails) < 0) _exit(97);
+    return fails ? sweep.error : 0;
+}
+
+/* This thread must not allocate: a thread that waits for its decision can hold the allocator's lock. */
+static void *supervise(void *unused) {
+    while (sem_wait(&sweep.is_filtered)) {}
+    for (;;) {
+        struct seccomp_notif asked = { 0 };
+        /* Either request fails if a signal has interrupted the caller, which then repeats its call. */
+        if (ioctl(sweep.listener, SECCOMP_IOCTL_NOTIF_RECV, &asked)) continue;
+        struct seccomp_notif_resp answer = { .id = asked.id, .error = -error_of(&asked.data) };
+        answer.flags = answer.error ? 0 : SECCOMP_USER_NOTIF_FLAG_CONTINUE;
+        ioctl(sweep.listener, SECCOMP_IOCTL_NOTIF_SEND, &answer);
+    }
+    return unused;
+}
+
+/* Returns 0 on success. The supervisor starts first, because later threads inherit the filter. */
+static int begin_sweep(const char *trace, const char *fault) {
+    if (fault && sscanf(fault, "%d %d %255[^\n]", &sweep.error, &sweep.countdown, sweep.pattern) != 3) return -1;
+    sweep.trace = real_open(trace, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+    sigset_t all, previous;
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &previous);
+    pthread_t thread;
+    if (sweep.trace < 0 || sem_init(&sweep.is_filtered, 0, 0) || pthread_create(&thread, NULL, supervise, NULL)) return -1;
+    pthread_sigmask(SIG_SETMASK, &previous, NULL);
+
+    struct sock_filter code[CALLS + 3] = { BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)) };
+    for (int i = 0; i < CALLS; i++)
+        code[1 + i] = (struct sock_filter)BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, calls[i].number, CALLS - i, 0);
+    code[CALLS + 1] = (struct sock_filter)BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW);
+    code[CALLS + 2] = (struct sock_filter)BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_USER_NOTIF);
+    struct sock_fprog filter = { CALLS + 3, code };
+    if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)) return -1;
+    sweep.listener = syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, SECCOMP_FILTER_FLAG_NEW_LISTENER, &filter);
+    return sweep.listener < 0 ? -1 : sem_post(&sweep.is_filtered);
+}
+
 /* ---- begin and end ---- */
 
 __attribute__((constructor)) static void begin(void) {
@@ -510,7 +609,13 @@ __attribute__((constructor)) static void begin(void) {
     real_unlink = dlsym(RTLD_NEXT, "unlink");
     real_open = dlsym(RTLD_NEXT, "open64");
     const char *at = getenv("TORTURE_PAGE"), *dir = getenv("TORTURE_ROOT"), *kept = getenv("TORTURE_TRASH");
-    if (!at || !dir) return;
+    if (!dir) return;
+    root_len = snprintf(root, sizeof root, "%s", dir);
+    if (getenv("TORTURE_CALLS") && begin_sweep(getenv("TORTURE_CALLS"), getenv("TORTURE_FAIL"))) {
+        perror("torture shim: cannot filter the system calls");
+        _exit(97);
+    }
+    if (!at) return;
     int fd = real_open(at, O_RDWR | O_CLOEXEC);
     void *map = fd < 0 ? MAP_FAILED : mmap(NULL, WORDS * 8, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     if (map == MAP_FAILED) {
@@ -518,7 +623,6 @@ __attribute__((constructor)) static void begin(void) {
         _exit(97);
     }
     close(fd);
-    root_len = snprintf(root, sizeof root, "%s", dir);
     if (kept) {
         snprintf(trash, sizeof trash, "%s", kept);
         tracking = 1;
