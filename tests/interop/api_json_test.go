@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"regexp"
 	"strings"
@@ -357,6 +358,24 @@ func TestJSONWatchAnswersWhileItIsAsked(t *testing.T) {
 	defer r.Body.Close()
 	if line := ok[string](t)(bufio.NewReader(r.Body).ReadString('\n')); !strings.Contains(line, `"created":true`) {
 		t.Error(line)
+	}
+}
+
+// A body that is cut off or malformed does not count as an empty request.
+func TestJSONBrokenBody(t *testing.T) {
+	t.Parallel()
+	for _, program := range []string{"etcd", "etch"} {
+		s := startServer(t, program)
+		for _, rest := range []string{"Content-Length: 20\r\n\r\n", "Transfer-Encoding: chunked\r\n\r\n{\"success\":[]}\r\n"} {
+			conn := ok[net.Conn](t)(net.Dial("tcp", s.Endpoint()))
+			defer conn.Close()
+			conn.SetDeadline(time.Now().Add(patience))
+			fmt.Fprint(conn, "POST /v3/kv/txn HTTP/1.1\r\nHost: localhost\r\n", rest)
+			fine(t, conn.(*net.TCPConn).CloseWrite())
+			if r := ok[*http.Response](t)(http.ReadResponse(bufio.NewReader(conn), nil)); r.StatusCode != http.StatusBadRequest {
+				t.Errorf("%s: %q: %s", program, rest, r.Status)
+			}
+		}
 	}
 }
 

@@ -49,19 +49,20 @@ impl RequestBody {
         self.buffered.iter().for_each(|buffered| buffered.set(bytes));
     }
 
-    /// Returns the next chunk, or `None` if the body has ended or the client has disconnected.
-    pub async fn next(&mut self) -> Option<Bytes> {
-        loop {
-            let frame = self.body.frame().await?.ok()?;
-            if let Ok(data) = frame.into_data() {
-                return Some(data);
+    /// Returns the next chunk, or `None` if the body has ended. Fails if the body is cut off or
+    /// malformed.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, BoxError> {
+        while let Some(frame) = self.body.frame().await {
+            if let Ok(data) = frame?.into_data() {
+                return Ok(Some(data));
             }
         }
+        Ok(None)
     }
 
     /// Reads and discards the rest of an HTTP body. Does nothing for a WebSocket.
     pub async fn drain(&mut self) {
-        while self.ends && self.next().await.is_some() {}
+        while self.ends && matches!(self.next().await, Ok(Some(_))) {}
     }
 }
 

@@ -101,7 +101,8 @@ impl Requests {
                 return Ok(None);
             }
             self.body.keeps(self.values.held());
-            match self.body.next().await {
+            // A broken body must not count as an empty request. The text is that of Go's server.
+            match self.body.next().await.map_err(|_| invalid_argument("unexpected EOF"))? {
                 Some(bytes) => self.values.push(&bytes),
                 None => self.ended = true,
             }
