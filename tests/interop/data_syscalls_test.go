@@ -67,7 +67,7 @@ func TestHungDiskOfSingleServer(t *testing.T) {
 				until(t, page+" passes", holds(func() bool { return passes(s, page) }))
 			}
 			runWithInput(t, s, "ctl get a", "", 0, "")
-			runWithInput(t, s, "ctl cluster status --peer-url="+s.peer(), "", 1, "a write to the log has taken longer than the request timeout")
+			runWithInput(t, s, "ctl cluster status --peer-url="+s.peer(), "", 1, "a write to the disk has taken longer than the request timeout")
 		}
 		detach()
 		until(t, "/readyz passes", holds(func() bool { return passes(s, "/readyz") }))

@@ -48,7 +48,7 @@ impl<T: Caller> Node<T> {
             return;
         };
         let commit = Commit { batch, revision, index, snapshot, send };
-        self.tree.stage(commit);
+        self.tree.stage(commit, self.now_ms);
     }
 
     /// Passes the staged B+tree commit to the driver once its entries are durable in the WAL

@@ -259,4 +259,9 @@ impl<T: Caller> Node<T> {
     pub(crate) fn disk_hangs(&self) -> bool {
         self.slow_disk.hangs(self.now_ms)
     }
+
+    /// Whether the member accepts no entries, and a commit of the B+tree has outlasted the request timeout.
+    pub(crate) fn tree_hangs(&self) -> bool {
+        self.tree.running_ms(self.now_ms) > self.config.request_timeout_ms && self.is_behind()
+    }
 }

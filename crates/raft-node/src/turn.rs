@@ -21,7 +21,7 @@ impl<T: Caller> Node<T> {
     /// Does all that can be done now, and adds the driver's work to `out`: log writes, messages, replies, a job, a
     /// commit.
     pub fn turn(&mut self, out: &mut Output<T>) {
-        self.view.publish_disk_hangs(self.disk_hangs());
+        self.view.publish_disk_hangs(self.disk_hangs() || self.tree_hangs());
         self.compact_log();
         self.publish_role(out);
         self.finish_job(out);

@@ -153,7 +153,8 @@ impl View {
         self.stalled.store(value, Ordering::Release);
     }
 
-    /// True while a write to the WAL has been running for longer than the request timeout.
+    /// True while requests wait for a write to the WAL or to the B+tree that has been running for longer
+    /// than the request timeout.
     pub fn disk_hangs(&self) -> bool {
         self.disk_hangs.load(Ordering::Relaxed)
     }

@@ -142,7 +142,7 @@ pub struct Vitals {
     pub certificate: Option<Certificate>,
     /// The state of the archive. `None` without `--archive-url`.
     pub archive: Option<Archive>,
-    /// Whether a write to the WAL has outlasted the request timeout. Left out if it is false.
+    /// Whether a write to the disk has outlasted the request timeout. Left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disk_hangs: bool,
     /// Whether the member is stopping. The field is left out if it is false.

@@ -27,7 +27,7 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
         let Some(vitals) = checks.and_then(|checks| checks.vitals.as_ref()) else { continue };
         if vitals.disk_hangs {
             let finding =
-                out.problem("a write to the log has taken longer than the request timeout");
+                out.problem("a write to the disk has taken longer than the request timeout");
             finding.about(&name).advise("Check the disk of the member.");
         }
         if vitals.is_stopping {

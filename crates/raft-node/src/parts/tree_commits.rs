@@ -13,6 +13,8 @@ use crate::tuning::RAFT_SNAPSHOT_BYTES;
 pub(crate) struct TreeCommits {
     index: u64,
     is_running: bool,
+    /// The time at which the last commit was staged.
+    staged_ms: u64,
     /// The number of commits staged since startup.
     started: u64,
     /// The commit that waits for the WAL.
@@ -58,6 +60,11 @@ impl TreeCommits {
     /// Whether a commit is staged or running.
     pub fn is_running(&self) -> bool {
         self.is_running
+    }
+
+    /// For how long the commit has been staged or running, or 0 if there is no such commit.
+    pub fn running_ms(&self, now_ms: u64) -> u64 {
+        if self.is_running { now_ms.saturating_sub(self.staged_ms) } else { 0 }
     }
 
     /// The number of the last commit that was staged. Commits are numbered from 1 at each start.
@@ -129,8 +136,9 @@ impl TreeCommits {
 
     /// Holds `commit` until its entries are durable in the WAL, and clears the pending requests
     /// for a commit and for a raft snapshot.
-    pub fn stage(&mut self, commit: Commit) {
+    pub fn stage(&mut self, commit: Commit, now_ms: u64) {
         self.is_running = true;
+        self.staged_ms = now_ms;
         self.started += 1;
         self.is_requested = false;
         self.is_snapshot_requested = false;

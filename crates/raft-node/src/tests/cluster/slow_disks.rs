@@ -125,6 +125,24 @@ fn calls_time_out_while_the_disk_of_a_sole_voter_hangs() {
     assert!(world.node.proposals.len() <= 70, "{} proposals wait", world.node.proposals.len());
 }
 
+#[test]
+fn a_commit_of_the_tree_that_hangs_is_reported_once_it_holds_up_writes() {
+    let mut world = World::open(MemDisk::new());
+    for step in 0..100 {
+        world.put("key", step);
+        world.now_ms += 100;
+        world.turn();
+        world.sync();
+    }
+    assert!(world.out.commit.is_some() && !world.node.view().disk_hangs());
+    world.node.config.tail_bytes = 0;
+    world.turn();
+    assert!(world.node.view().disk_hangs());
+    world.commit();
+    world.turn();
+    assert!(!world.node.view().disk_hangs());
+}
+
 /// A member whose disk has recovered must campaign soon, because it may be the only member that can
 /// win.
 #[test]
