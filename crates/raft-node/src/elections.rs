@@ -174,7 +174,7 @@ impl<T: Caller> Node<T> {
 
     /// Whether no other voter has a stream open to this member. That is also true of a sole voter,
     /// which has no successor.
-    fn is_unreachable(&self) -> bool {
+    pub(crate) fn is_unreachable(&self) -> bool {
         !self.membership.voters().iter().any(|id| self.connections.has_inbound_stream(*id))
     }
 

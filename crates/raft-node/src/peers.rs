@@ -54,7 +54,10 @@ impl<T: Caller> Node<T> {
                 self.step_raft(message);
                 if self.raft.role() == Role::Candidate {
                     self.outbox.note(Note::Election(self.raft.term() - 1));
-                    self.avoid_leadership.transfer_received(self.now_ms, leader);
+                    // Leases would expire while an unreachable leader waits for the backoff.
+                    if !self.is_unreachable() {
+                        self.avoid_leadership.transfer_received(self.now_ms, leader);
+                    }
                 }
             }
             MessageType::MsgAppendResponse => {

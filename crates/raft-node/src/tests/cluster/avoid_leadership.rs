@@ -117,6 +117,15 @@ fn an_unreachable_leader_stays_if_no_voter_is_ready_or_accepts_a_stream() {
 }
 
 #[test]
+fn an_unreachable_member_returns_the_leadership_without_a_backoff() {
+    let mut slow = connected(&[], [0; 3], |_, to| to == 0);
+    let (term, to) = (slow.term(), slow.cluster.id(1));
+    assert_eq!(slow.cluster.members[0].node.transfer_leadership(to), Ok(()));
+    slow.load(5000, ALL);
+    assert_eq!((slow.cluster.leader_among(ALL), slow.term()), (Some(0), term + 2));
+}
+
+#[test]
 fn a_leader_with_a_slow_disk_prefers_a_voter_that_accepts_connections() {
     let first = connected(&[1], [3000, 0, 0], |_, to| to != 2);
     let second = connected(&[2], [3000, 0, 0], |_, to| to != 1);
