@@ -5,6 +5,7 @@ package interop
 import (
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -51,6 +52,23 @@ func TestUnreachableMemberHandsOverAndIsReported(t *testing.T) {
 			metricIs(t, c.members[odd], "etch_cluster_healthy", "1")
 		})
 	}
+}
+
+func TestPortThatClosesLaterIsReported(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, []string{"etch", "etch"}, "--unsafe-no-fsync")
+	advertised, hidden := c.hidePeerPort(t, 1)
+	var isClosed atomic.Bool
+	startRelay(t, advertised, func(relayClient) relayRoute {
+		if isClosed.Load() {
+			return relayRoute{}
+		}
+		return relayRoute{target: hidden}
+	})
+	c.start(t)
+	metricIs(t, c.members[0], "etch_cluster_healthy", "1")
+	isClosed.Store(true)
+	metricIs(t, c.members[0], "etch_cluster_healthy", "0")
 }
 
 func TestRestartsOfFollowersCauseNoHandover(t *testing.T) {

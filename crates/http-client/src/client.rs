@@ -89,6 +89,11 @@ impl Client {
         Client { dialer, pools: Mutex::default() }
     }
 
+    /// Returns a client with the same dialer, and without this client's open connections.
+    pub fn without_connections(&self) -> Client {
+        Client::new(Arc::clone(&self.dialer))
+    }
+
     /// Tries the URLs in order and returns the first response, whatever its status is. The
     /// request's URI must be only a path. If all URLs fail, returns the error of the last URL.
     pub async fn call(

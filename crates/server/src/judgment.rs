@@ -64,9 +64,11 @@ pub async fn survey(shared: &Shared, config: &Config) -> Survey {
         Some(row) if ours.mode != Mode::AutoJoin => row.peer_urls.clone(),
         _ => etch_config::urls::strings(&config.initial_advertise_peer_urls),
     };
+    // A firewall that closes a port usually lets the open connections pass.
+    let client = member.peers.client.without_connections();
     let ask = async |urls: &[String]| {
         let others: Vec<String> = urls.iter().filter(|url| !own.contains(url)).cloned().collect();
-        let mut answers = probe(&member.peers.client, &others, config).await.into_iter();
+        let mut answers = probe(&client, &others, config).await.into_iter();
         let answer = |url| match own.contains(url) {
             true => Some(ProbeResult::Etch(Box::new(ours.clone()))),
             false => answers.next(),
