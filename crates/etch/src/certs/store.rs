@@ -145,10 +145,10 @@ pub fn names(dir: &Path) -> Result<Vec<String>> {
         if name.starts_with('.') || name == "lost+found" {
             continue;
         }
-        let path = dir.join(&name);
-        match fs::metadata(&path) {
+        match fs::metadata(dir.join(&name)) {
             Ok(metadata) if metadata.is_dir() => names.push(name),
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("stat", &path)(e)),
+            // Only a command that needs this entry fails, when it reads the entry.
+            Err(e) if e.kind() != io::ErrorKind::NotFound => names.push(name),
             _ => {}
         }
     }

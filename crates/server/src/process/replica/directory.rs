@@ -46,7 +46,11 @@ pub fn check_unused(data_dir: &Path) -> anyhow::Result<()> {
 
 /// Whether `dir` has an entry of this name.
 fn has(dir: &Path, name: &str) -> anyhow::Result<bool> {
-    dir.join(name).try_exists().map_err(|e| anyhow!("{}: {}", dir.display(), os_error_text(&e)))
+    match dir.join(name).try_exists() {
+        // The user may have a file with the name of the replica's directory.
+        Err(e) if e.kind() == std::io::ErrorKind::NotADirectory => Ok(false),
+        found => found.map_err(|e| anyhow!("{}: {}", dir.display(), os_error_text(&e))),
+    }
 }
 
 impl Directory {
