@@ -138,8 +138,7 @@ fn a_commit_of_the_tree_that_hangs_is_reported_once_it_holds_up_writes() {
     world.node.config.tail_bytes = 0;
     world.turn();
     assert!(world.node.view().disk_hangs());
-    world.commit();
-    world.turn();
+    world.settle();
     assert!(!world.node.view().disk_hangs());
 }
 
