@@ -3,7 +3,7 @@
 set -euo pipefail
 if [ -z "${ETCH_PACKAGES:-}" ]; then
   cd "$(dirname "$0")/../.."
-  cargo xtask dist
+  env -u ETCH_BIN cargo xtask dist
   ETCH_PACKAGES=$(realpath "${CARGO_TARGET_DIR:-target}/dist")
 else
   ETCH_PACKAGES=$(realpath "$ETCH_PACKAGES")

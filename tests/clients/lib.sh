@@ -1,10 +1,12 @@
 # shellcheck shell=bash
 # What the client scripts share: a server to talk to, and the tools to build
-# with. Sourced, not run. ETCH_BIN names the server (default target/release/etch).
+# with. Sourced, not run. ETCH_BIN names the server (default: a new build).
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 target=${CARGO_TARGET_DIR:-$root/target}
-etch=${ETCH_BIN:-$target/release/etch}
+# shellcheck source=../program.sh
+. "$root/tests/program.sh"
+etch=$ETCH_BIN
 work=$target/clients
 venv=$work/venv
 mkdir -p "$work"

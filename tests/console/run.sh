@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The console's linter and type checker, then its tests in Chromium against the program in ETCH_BIN.
+# The console's linter and type checker, then its tests in Chromium against the program in ETCH_BIN,
+# or else a new build.
 # With the argument `lint`, the tests are left out.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -12,6 +13,7 @@ npx tsc --project .
 
 export CHROMIUM_BIN=${CHROMIUM_BIN:-$(command -v chromium || command -v chromium-browser || command -v google-chrome || true)}
 [ -n "$CHROMIUM_BIN" ] || { echo "NOT CHECKED: the console in a browser, for there is no Chromium" && exit; }
+. ../program.sh
 status=0
 out=$(node --test --test-concurrency=1 --test-reporter=tap) || status=$?
 printf '%s\n' "$out"

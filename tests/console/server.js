@@ -8,7 +8,8 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 
-const etch = process.env.ETCH_BIN ?? join(import.meta.dirname, '../../target/release/etch');
+/** Set by run.sh. */
+const etch = process.env.ETCH_BIN ?? '';
 const STARTED = 60_000;
 
 /** A member that listens on ports of the system's choice. */

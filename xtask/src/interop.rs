@@ -31,16 +31,19 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     ensure!(!has("-run"), "give the pattern without -run\n\n{HELP}");
     let is_late = args.iter().skip(1).any(|arg| arg == "--release" || arg == "--etch");
     ensure!(!is_late, "--release or --etch comes first\n\n{HELP}");
+    ensure!(!has_late_pattern(args), "give one pattern, before the flags of go test\n\n{HELP}");
     let target = root.join(target_dir(root));
+    // Cargo's configuration could name another directory, and an old program would be tested.
+    let into = format!("--target-dir={}", target.display());
     let (etch, args) = match args {
         [flag, program, rest @ ..] if flag == "--etch" => (path::absolute(program)?, rest),
         [flag, rest @ ..] if flag == "--release" => {
-            cargo(root, &["build", "--release", "--bin", "etch"])?;
+            cargo(root, &["build", &into, "--release", "--bin", "etch"])?;
             (target.join("release/etch"), rest)
         }
         _ => {
             // The example, which some tests need, also selects the features of `cargo test --workspace`.
-            cargo(root, &["build", "--workspace", "--bin", "etch", "--example", "scenarios"])?;
+            cargo(root, &["build", &into, "--workspace", "--bin=etch", "--example=scenarios"])?;
             (target.join("debug/etch"), args)
         }
     };
@@ -62,6 +65,16 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     ensure!(go.wait()?.success(), "go test failed");
     ensure!(report.deepest >= levels(pattern), "no test that matches `{pattern}` has run");
     Ok(())
+}
+
+/// Whether the name of a test stands where Go would ignore it.
+fn has_late_pattern(args: &[String]) -> bool {
+    let args = match args {
+        [flag, _, rest @ ..] if flag == "--etch" => rest,
+        [flag, rest @ ..] if flag == "--release" => rest,
+        _ => args,
+    };
+    args.windows(2).any(|pair| pair[1].starts_with("Test") && pair[0] != "-skip")
 }
 
 /// Returns a `go test` that finds the tools of `.ci/setup`, and never answers from Go's cache.
@@ -152,6 +165,19 @@ mod tests {
         let cases = [("", 1), ("^(A|B)$", 1), ("A$/b/c", 3), ("A/b|C/d", 2), (r"A[/(]\/(/)/b", 2)];
         for (pattern, wanted) in cases {
             assert_eq!(levels(pattern), wanted, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_that_go_would_ignore_is_found() {
+        for (line, is_late) in [
+            ("--etch path TestA -skip TestB", false),
+            ("--release TestA -v", false),
+            ("-v TestA", true),
+            ("TestA TestB", true),
+        ] {
+            let args: Vec<String> = line.split(' ').map(String::from).collect();
+            assert_eq!(has_late_pattern(&args), is_late, "{line}");
         }
     }
 
