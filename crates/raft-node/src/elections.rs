@@ -162,7 +162,14 @@ impl<T: Caller> Node<T> {
             return;
         }
         let committed = raft.committed();
-        if self.transfer_to_best(|voter| voter.is_active && voter.matched >= committed).is_some() {
+        // An unreachable voter would lose leases as the leader, and hand the leadership back.
+        let voters = self.membership.voters().iter().copied();
+        let reachable: Vec<u64> =
+            voters.filter(|id| self.connections.has_outbound_stream(*id)).collect();
+        let is_ready = |voter: &Replica| {
+            voter.is_active && voter.matched >= committed && reachable.contains(&voter.id)
+        };
+        if self.transfer_to_best(is_ready).is_some() {
             self.slow_disk.transfer_began(now_ms);
         }
     }

@@ -126,6 +126,14 @@ fn an_unreachable_member_returns_the_leadership_without_a_backoff() {
 }
 
 #[test]
+fn a_leader_with_a_slow_disk_stays_if_no_voter_accepts_connections() {
+    let mut slow = connected(&[], [3000, 0, 0], |_, to| to == 0);
+    let term = slow.term();
+    slow.load(15_000, ALL);
+    assert_eq!(slow.term(), term);
+}
+
+#[test]
 fn a_leader_with_a_slow_disk_prefers_a_voter_that_accepts_connections() {
     let first = connected(&[1], [3000, 0, 0], |_, to| to != 2);
     let second = connected(&[2], [3000, 0, 0], |_, to| to != 1);
