@@ -223,7 +223,7 @@ fn what_will_fail_later_is_a_problem_now() {
     expect(false, "is stopping", with_c(|c| vitals(c).is_stopping = true));
     expect(false, "95 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (96, Some(100))));
     expect(false, "has expired", expiring(99));
-    expect(false, "a write to the log", with_c(|c| vitals(c).disk_hangs = true));
+    expect(false, "a write to the disk", with_c(|c| vitals(c).disk_hangs = true));
 }
 
 #[test]
