@@ -59,7 +59,7 @@ func kubernetesObjects() [][2]string {
 	}
 }
 
-// TestKubernetesValues: with ETCH_GENERATE it also writes the values that the console's tests show.
+// TestKubernetesValues: with ETCH_GENERATE it also writes the values that the console's tests show, `kubernetes.jsonl`.
 func TestKubernetesValues(t *testing.T) {
 	t.Parallel()
 	store := startServer(t, "etch")
