@@ -6,6 +6,7 @@
 //! This is a crate of its own because `etchctl` needs it, and must not depend on `etch-disk`.
 
 use std::fs::File;
+use std::io::ErrorKind::{InvalidInput, Unsupported};
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +40,7 @@ impl Piecewise {
         self.steps(bytes, |step| match step {
             Step::Write(piece) => file.write_all(piece),
             Step::WriteBack => write_back(file),
-            Step::Sync => file.sync_data(),
+            Step::Sync => skip_unsupported(file.sync_data()),
         })
     }
 
@@ -50,7 +51,7 @@ impl Piecewise {
                 file.write_all_at(piece, offset).map(|()| offset += piece.len() as u64)
             }
             Step::WriteBack => write_back(file),
-            Step::Sync => file.sync_data(),
+            Step::Sync => skip_unsupported(file.sync_data()),
         })
     }
 
@@ -78,6 +79,15 @@ impl Piecewise {
     }
 }
 
+/// Ignores the error of a file system that cannot sync at all. A caller that needs the file to be
+/// durable gets that error from its own sync.
+fn skip_unsupported(synced: io::Result<()>) -> io::Result<()> {
+    match synced {
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
 /// Writes the file's dirty pages to the device, and waits for them. This makes nothing durable.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "rustix does not have this call")]
@@ -94,7 +104,7 @@ fn write_back(file: &File) -> io::Result<()> {
     // Ignore the error if the system call is unavailable. A call without flags is a no-op, so
     // it fails only if a sandbox blocks it. Any other error must be returned: the kernel
     // reports a failed write only once, so a later sync would succeed.
-    if error.kind() == io::ErrorKind::Unsupported || call(0) != 0 { Ok(()) } else { Err(error) }
+    if error.kind() == Unsupported || call(0) != 0 { Ok(()) } else { Err(error) }
 }
 
 /// Does nothing, because only Linux has a writeback without a sync.
@@ -139,6 +149,12 @@ mod tests {
         writer.write_all_at(file.as_file(), tail, head.len() as u64).unwrap();
         writer.write_all(file.as_file(), head).unwrap();
         assert!(std::fs::read(&file).unwrap() == bytes);
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_synced_is_written() {
+        let file = File::options().write(true).open("/dev/null").unwrap();
+        Piecewise::default().write_all(&file, &vec![0; 5 * MIB]).unwrap();
     }
 
     /// A writeback error must be returned, because the kernel would not report it again at the
