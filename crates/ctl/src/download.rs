@@ -1,10 +1,10 @@
 //! Downloads a snapshot into a temporary file, which is renamed to the target once it is complete
 //! and durable.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -48,9 +48,7 @@ impl PartialFile {
         let mut path = target.as_os_str().to_owned();
         path.push(SUFFIX);
         let path = PathBuf::from(path);
-        let file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
-        let file = file.map_err(|e| {
+        let file = open_exclusively(&path).map_err(|e| {
             anyhow!("could not open {} ({})", path.display(), go::io_error("open", &path, &e))
         })?;
         Ok(Self { path, file, is_committed: false })
@@ -131,6 +129,24 @@ impl Drop for PartialFile {
     }
 }
 
+/// Opens and empties a temporary file, unless another download is using it. That download would
+/// otherwise go on writing to the file after this process has renamed the file and reported success.
+fn open_exclusively(path: &Path) -> io::Result<File> {
+    let file =
+        OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    // Other errors of the lock are ignored, because some file systems have no locks.
+    let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    // The other download may have renamed the file just before it released the lock.
+    let (opened, named) = (file.metadata()?, fs::metadata(path)?);
+    if is_locked || (opened.dev(), opened.ino()) != (named.dev(), named.ino()) {
+        return Err(io::Error::other("another process is saving a snapshot to this file"));
+    }
+    if opened.len() > 0 {
+        file.set_len(0)?;
+    }
+    Ok(file)
+}
+
 /// Returns the error for a member that has sent no data for `timeout`.
 pub fn stalled(timeout: Duration) -> DownloadError {
     DownloadError::Source(format!("the download stalled for {}", go::duration(timeout)))
@@ -163,6 +179,20 @@ impl Checksum {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_second_download_leaves_the_file_of_the_first_alone() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let target = dir.path().join("backup.db");
+        fs::write(dir.path().join("backup.db.part"), "left by a crash").expect("a file");
+        let first = PartialFile::create(&target).expect("no process has the file");
+        Piecewise::default().write_all(&first.file, b"first").expect("there is room");
+
+        let refusal = PartialFile::create(&target).err().expect("the file is in use");
+        assert!(refusal.to_string().contains("another process is saving"), "{refusal}");
+        first.commit(&target).expect("the file is still there");
+        assert_eq!(fs::read(&target).expect("a file"), b"first");
+    }
 
     #[test]
     fn the_checksum_is_found_however_the_stream_is_divided() {
