@@ -64,7 +64,7 @@ func TestSnapshotReaderThatStops(t *testing.T) {
 	if !strings.Contains(s.Log.String(), "copying ahead a snapshot") {
 		t.Errorf("nothing was copied ahead\n%s", s.Log.Tail())
 	}
-	finish()
+	fine(t, finish())
 }
 
 // TestRangeReaderThatStops speaks HTTP/2 by hand, so as to open no window.

@@ -7,6 +7,7 @@ import (
 	"bytes"
 	"crypto/rand"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -76,23 +77,25 @@ func putIncompressible(t testing.TB, client *clientv3.Client, prefix string, mib
 }
 
 // stallDownload starts a snapshot and reads only its first message. The returned function reads and checks the rest.
-func stallDownload(t testing.TB, s *Server) (finish func()) {
+func stallDownload(t testing.TB, s *Server) (finish func() error) {
 	conn := ok[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10)))
 	t.Cleanup(func() { conn.Close() })
 	stream := ok[pb.Maintenance_SnapshotClient](t)(pb.NewMaintenanceClient(conn).Snapshot(t.Context(), &pb.SnapshotRequest{}))
 	last := ok[*pb.SnapshotResponse](t)(stream.Recv())
-	return func() {
-		t.Helper()
+	return func() error {
 		sum := sha256.New()
 		for next, err := stream.Recv(); err != io.EOF; next, err = stream.Recv() {
-			fine(t, err)
+			if err != nil {
+				return err
+			}
 			sum.Write(last.Blob)
 			last = next
 		}
 		if !bytes.Equal(last.Blob, sum.Sum(nil)) {
-			t.Error("the snapshot has another digest")
+			return errors.New("the snapshot has another digest")
 		}
+		return nil
 	}
 }
 
@@ -153,7 +156,7 @@ func TestDownloadIsCopiedOnlyAfterGrowth(t *testing.T) {
 
 	putIncompressible(t, client, "new", 40)
 	s.says(t, copying)
-	finish()
+	fine(t, finish())
 	trace.demandPieces(t, "/tmp.snapshot.")
 	until(t, "a background thread frees the copy", func() error {
 		calls := trace.calls(t, "/tmp.snapshot.")
@@ -162,6 +165,27 @@ func TestDownloadIsCopiedOnlyAfterGrowth(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// TestDownloadDoesNotFillTheDisk: a backup job that hangs keeps the member from reusing pages. Here the disk is full
+// before the file has grown enough for a copy.
+func TestDownloadDoesNotFillTheDisk(t *testing.T) {
+	t.Parallel()
+	s := newServer(t, "etch", "--wal-dir="+filepath.Join(t.TempDir(), "wal"))
+	s.Wrapper, _ = smallDisk(t, s.Dir, 150)
+	s.Start(t)
+	client := newClient(t, s)
+	putIncompressible(t, client, "key", 80)
+	// Little room alone must not prevent a backup.
+	fine(t, stallDownload(t, s)())
+
+	finish := stallDownload(t, s)
+	putIncompressible(t, client, "key", 36)
+	s.says(t, "its disk is nearly full")
+	if err := finish(); err == nil || !strings.Contains(err.Error(), "its disk is nearly full") {
+		t.Errorf("the download ends with %v", err)
+	}
+	putAll(t, client, "after=1")
 }
 
 // TestDefragShrinksSmallFile: etcd's own tests check that the size of such a file has fallen.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::{Backend, Bolt, Snapshot};
 use crate::fs::{Disk, File, Open};
 
-/// The unread part of a snapshot is not copied until the live file has grown by more than this.
+/// The live file may grow by this much before a reader counts as a burden.
 const GROWTH_MIN: u64 = 32 << 20;
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
@@ -73,14 +73,23 @@ impl DatabaseReader {
         Ok(read)
     }
 
+    /// Returns whether the live file has grown noticeably while this reader has pinned its pages.
+    pub fn has_grown(&self) -> bool {
+        self.root.is_some() && self.growth() > GROWTH_MIN
+    }
+
     /// Returns whether the unread part should be copied, because the live file has grown by more
     /// than the copy would take, or because a copy has begun. Pinned pages alone are no reason: a
     /// compaction frees many pages at once, and they take no new space.
     ///
     /// Poll this periodically, even while the receiver of the bytes is stalled.
     pub fn should_copy(&self) -> bool {
-        let growth = self.bolt.size().saturating_sub(self.len);
-        self.root.is_some() && (self.copied.is_some() || growth > GROWTH_MIN.max(self.remaining()))
+        let has_begun = self.root.is_some() && self.copied.is_some();
+        has_begun || self.has_grown() && self.growth() > self.remaining()
+    }
+
+    fn growth(&self) -> u64 {
+        self.bolt.size().saturating_sub(self.len)
     }
 
     /// Copies the unread part to an unlinked temporary file in `dir`, and releases the snapshot.

@@ -95,7 +95,8 @@ impl DatabaseStream {
 
 /// Reads until the end, or until the transfer is dropped. Over a slow link that may take hours, during which the old root
 /// pins its pages and the file grows. So the rest is copied to a temporary file if that takes less space. It is copied
-/// only under back pressure, since a receiver that gets nothing for some seconds times out.
+/// only under back pressure, since a receiver that gets nothing for some seconds times out. A receiver that takes nothing
+/// at all causes no copy, because the transport ends its transfer.
 fn read(mut file: DatabaseReader, dir: &Path, sender: &mpsc::Sender<io::Result<Bytes>>) {
     let disk = RealDisk::new().piecewise();
     let mut may_copy = true;

@@ -1,7 +1,8 @@
 //! `etcdserverpb.Maintenance.Snapshot`: sends a consistent view of the database file, piece by
 //! piece, then its SHA-256. A background pool reads and hashes it, since a network thread's other
 //! connections would have to wait for the disk. If the client reads so slowly that the database
-//! file grows by more than the unsent rest, the rest is copied first.
+//! file grows by more than the unsent rest, the rest is copied first. The download ends if that
+//! copy or the growth would fill the disk.
 
 use std::io;
 use std::rc::Rc;
@@ -17,7 +18,7 @@ use etch_disk::backend::{Bolt, DatabaseReader, Options};
 use etch_disk::fs::RealDisk;
 use etch_member::background::DropInBackground;
 use etch_member::files::has_room;
-use etch_os::log_info;
+use etch_os::{log_info, log_warn};
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use etch_state::mvcc::salvage::{self, Losses};
 use prost::Message as _;
@@ -129,6 +130,8 @@ async fn send(
                     _ = polls.tick(), if reader.copy.is_none() => {
                         if reader.file.should_copy() {
                             reader = copy_ahead(net, reader).await?;
+                        } else if reader.file.has_grown() {
+                            check_room_to_grow(net).await?;
                         }
                     }
                     sent = &mut sending => { sent?; break }
@@ -187,6 +190,19 @@ impl Drop for CopyPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
+}
+
+/// Fails if the disk is nearly full. A stalled download would otherwise make the database file grow
+/// until the member stops.
+async fn check_room_to_grow(net: &NetThreadState) -> Result<(), Status> {
+    let dir = net.member.snap_dir.clone();
+    let check = net.shared.snapshots.reading.run(move || has_room(&dir, 0));
+    if check.await.map_err(|e| internal(&e))? {
+        return Ok(());
+    }
+    let why = "ending a snapshot download: the database file grows, and its disk is nearly full";
+    log_warn!(net.member.log, why);
+    Err(Status::new(Code::Unavailable, why))
 }
 
 /// Copies the unsent rest to an unnamed temporary file, so that the database's pages can be reused.
