@@ -26,6 +26,9 @@ const PIECE: usize = 1 << 20;
 /// The suffix of a temporary file's name.
 pub const SUFFIX: &str = ".part";
 
+/// The error for a temporary file that belongs to another download.
+const IN_USE: &str = "another process is saving a snapshot to this file";
+
 /// Why a download failed.
 pub enum DownloadError {
     /// The member or the connection failed. Another member may work.
@@ -101,7 +104,12 @@ impl PartialFile {
 
     /// Renames the temporary file to `target`.
     pub fn commit(mut self, target: &Path) -> anyhow::Result<()> {
-        fs::rename(&self.path, target).map_err(|e| {
+        // If the file was deleted, another download may have created a file of the same name.
+        let renamed = is_at(&self.file, &self.path).and_then(|is_ours| match is_ours {
+            true => fs::rename(&self.path, target),
+            false => Err(io::Error::other(IN_USE)),
+        });
+        renamed.map_err(|e| {
             let part = self.path.display();
             let why = go::io_error(&format!("rename {part}"), target, &e);
             anyhow!("could not rename {part} to {} ({why})", target.display())
@@ -122,7 +130,7 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.is_committed {
+        if !self.is_committed && !matches!(is_at(&self.file, &self.path), Ok(false)) {
             // Ignore a failure here, so that the error that ended the download is reported.
             let _ = fs::remove_file(&self.path);
         }
@@ -137,14 +145,19 @@ fn open_exclusively(path: &Path) -> io::Result<File> {
     // Other errors of the lock are ignored, because some file systems have no locks.
     let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     // The other download may have renamed the file just before it released the lock.
-    let (opened, named) = (file.metadata()?, fs::metadata(path)?);
-    if is_locked || (opened.dev(), opened.ino()) != (named.dev(), named.ino()) {
-        return Err(io::Error::other("another process is saving a snapshot to this file"));
+    if is_locked || !is_at(&file, path)? {
+        return Err(io::Error::other(IN_USE));
     }
-    if opened.len() > 0 {
+    if file.metadata()?.len() > 0 {
         file.set_len(0)?;
     }
     Ok(file)
+}
+
+/// Whether `path` still names `file`.
+fn is_at(file: &File, path: &Path) -> io::Result<bool> {
+    let (opened, named) = (file.metadata()?, fs::metadata(path)?);
+    Ok((opened.dev(), opened.ino()) == (named.dev(), named.ino()))
 }
 
 /// Returns the error for a member that has sent no data for `timeout`.
@@ -192,6 +205,18 @@ mod tests {
         assert!(refusal.to_string().contains("another process is saving"), "{refusal}");
         first.commit(&target).expect("the file is still there");
         assert_eq!(fs::read(&target).expect("a file"), b"first");
+    }
+
+    #[test]
+    fn a_download_whose_file_was_deleted_does_not_commit_another_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let target = dir.path().join("backup.db");
+        let first = PartialFile::create(&target).expect("no process has the file");
+        fs::remove_file(first.path()).expect("a file");
+        let second = PartialFile::create(&target).expect("a new file");
+
+        assert!(first.commit(&target).is_err());
+        second.commit(&target).expect("the file is still there");
     }
 
     #[test]
