@@ -172,15 +172,15 @@ func TestDownloadIsCopiedOnlyAfterGrowth(t *testing.T) {
 func TestDownloadDoesNotFillTheDisk(t *testing.T) {
 	t.Parallel()
 	s := newServer(t, "etch", "--wal-dir="+filepath.Join(t.TempDir(), "wal"))
-	s.Wrapper, _ = smallDisk(t, s.Dir, 150)
+	s.Wrapper, _ = smallDisk(t, s.Dir, 85)
 	s.Start(t)
 	client := newClient(t, s)
-	putIncompressible(t, client, "key", 80)
+	putIncompressible(t, client, "key", 40)
 	// Little room alone must not prevent a backup.
 	fine(t, stallDownload(t, s)())
 
 	finish := stallDownload(t, s)
-	putIncompressible(t, client, "key", 36)
+	putIncompressible(t, client, "key", 10)
 	s.says(t, "its disk is nearly full")
 	if err := finish(); err == nil || !strings.Contains(err.Error(), "its disk is nearly full") {
 		t.Errorf("the download ends with %v", err)

@@ -24,6 +24,12 @@ pub fn has_room(dir: &Path, bytes: u64) -> bool {
     free_space(dir).is_ok_and(|free| free >= bytes.saturating_add(RESERVED_BYTES))
 }
 
+/// Whether a download may go on, during which the database file has grown by `growth` bytes. The download gets a
+/// fifth of the free space even on a nearly full disk, because that is when operators want a backup.
+pub fn has_room_to_grow(dir: &Path, growth: u64) -> bool {
+    free_space(dir).is_ok_and(|free| free >= growth.saturating_mul(4).min(RESERVED_BYTES))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

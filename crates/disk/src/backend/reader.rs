@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::{Backend, Bolt, Snapshot};
 use crate::fs::{Disk, File, Open};
 
-/// The live file may grow by this much before a reader counts as a burden.
+/// The unread part of a snapshot is not copied until the live file has grown by more than this.
 const GROWTH_MIN: u64 = 32 << 20;
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
@@ -73,9 +73,10 @@ impl DatabaseReader {
         Ok(read)
     }
 
-    /// Returns whether the live file has grown noticeably while this reader has pinned its pages.
-    pub fn has_grown(&self) -> bool {
-        self.root.is_some() && self.growth() > GROWTH_MIN
+    /// Returns by how many bytes the live file has grown since the reader was created, or 0 once the
+    /// reader pins no pages.
+    pub fn growth(&self) -> u64 {
+        self.root.as_ref().map_or(0, |_| self.bolt.size().saturating_sub(self.len))
     }
 
     /// Returns whether the unread part should be copied, because the live file has grown by more
@@ -85,11 +86,7 @@ impl DatabaseReader {
     /// Poll this periodically, even while the receiver of the bytes is stalled.
     pub fn should_copy(&self) -> bool {
         let has_begun = self.root.is_some() && self.copied.is_some();
-        has_begun || self.has_grown() && self.growth() > self.remaining()
-    }
-
-    fn growth(&self) -> u64 {
-        self.bolt.size().saturating_sub(self.len)
+        has_begun || self.growth() > GROWTH_MIN.max(self.remaining())
     }
 
     /// Copies the unread part to an unlinked temporary file in `dir`, and releases the snapshot.

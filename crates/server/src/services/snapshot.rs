@@ -17,7 +17,7 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_disk::backend::{Bolt, DatabaseReader, Options};
 use etch_disk::fs::RealDisk;
 use etch_member::background::DropInBackground;
-use etch_member::files::has_room;
+use etch_member::files::{has_room, has_room_to_grow};
 use etch_os::{log_info, log_warn};
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use etch_state::mvcc::salvage::{self, Losses};
@@ -130,8 +130,8 @@ async fn send(
                     _ = polls.tick(), if reader.copy.is_none() => {
                         if reader.file.should_copy() {
                             reader = copy_ahead(net, reader).await?;
-                        } else if reader.file.has_grown() {
-                            check_room_to_grow(net).await?;
+                        } else if reader.file.growth() > 0 {
+                            check_room_to_grow(net, reader.file.growth()).await?;
                         }
                     }
                     sent = &mut sending => { sent?; break }
@@ -194,9 +194,9 @@ impl Drop for CopyPermit {
 
 /// Fails if the disk is nearly full. A stalled download would otherwise make the database file grow
 /// until the member stops.
-async fn check_room_to_grow(net: &NetThreadState) -> Result<(), Status> {
+async fn check_room_to_grow(net: &NetThreadState, growth: u64) -> Result<(), Status> {
     let dir = net.member.snap_dir.clone();
-    let check = net.shared.snapshots.reading.run(move || has_room(&dir, 0));
+    let check = net.shared.snapshots.reading.run(move || has_room_to_grow(&dir, growth));
     if check.await.map_err(|e| internal(&e))? {
         return Ok(());
     }
