@@ -107,8 +107,10 @@ impl Run<'_> {
         let mut context =
             Context { server, subject: self.subject, disk: self.disk, options: self.options };
         (job.prepare)(&mut context)?;
-        // Keep the writes and deletions of the previous job out of this measurement.
+        // Keep the writes and deletions of the previous job out of this measurement. A disk that
+        // discards freed blocks is still busy for a moment after the sync.
         rustix::fs::syncfs(File::open(context.server.dir())?)?;
+        thread::sleep(self.options.scale.time / 2);
         let term = context.server.status()?.raft_term;
         let addr = context.server.addr();
         let is_done = AtomicBool::new(false);
