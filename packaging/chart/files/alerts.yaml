@@ -85,7 +85,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} is not healthy, or could not repair a member: etchctl cluster status says why"
 
-      # Every member reports every alarm. An alarm stays after its cause is gone, until it is disarmed.
+      # Every member reports every alarm. `NOSPACE` clears itself when there is room again.
       - alert: EtchAlarm
         expr: max by (job, namespace, alarm_type, server_id) (etcd_debugging_server_alarms) > 0
         labels: {severity: critical}
