@@ -198,9 +198,11 @@ func TestDefragShrinksSmallFile(t *testing.T) {
 		for range 25 {
 			revision = putAll(t, client, "key="+strings.Repeat("x", 4096))
 		}
-		ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
 		size := func() int64 { return ok[*clientv3.StatusResponse](t)(client.Status(timeout(), s.Endpoint())).DbSize }
+		// Versions that are compacted before their commit never reach the file.
+		until(t, "the commit of the puts", holds(func() bool { return size() > 25*4096 }))
 		before := size()
+		ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
 		ok[*clientv3.DefragmentResponse](t)(client.Defragment(timeout(), s.Endpoint()))
 		after := size()
 		t.Logf("%s: %d bytes before, and %d bytes after", program, before, after)
