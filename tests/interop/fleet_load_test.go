@@ -198,9 +198,9 @@ func (d *fleetDialer) closeAll() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, conn := range d.conns {
-		// Close would wait for the reading goroutine of each connection in turn. gRPC closes after the end of the input.
-		conn.(*net.TCPConn).CloseWrite()
-		conn.(*net.TCPConn).CloseRead()
+		// Close would wait for the reading goroutine of each connection in turn. gRPC closes after the failed read.
+		// CloseWrite would be no fault: etch takes it for a gateway's drain, and sends progress notifications.
+		conn.SetReadDeadline(time.Now())
 	}
 	d.conns = nil
 }
