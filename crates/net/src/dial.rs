@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::error::{Cause, Error};
+use crate::keepalive;
 use crate::race::race;
 use crate::resolver::resolve;
 
@@ -21,7 +22,7 @@ pub struct DialOptions {
     pub timeout: Option<Duration>,
 }
 
-/// Connects to a host name or IP address. The connection has `TCP_NODELAY`.
+/// Connects to a host name or IP address. The connection has `TCP_NODELAY` and [`keepalive`].
 pub fn dial(
     host: &str,
     port: u16,
@@ -65,10 +66,12 @@ async fn connect_any(
     }
 }
 
-async fn connect(to: SocketAddr, local: Option<IpAddr>) -> Result<TcpStream, Error> {
+/// Opens a TCP connection. All outgoing connections begin here, so that each has keepalive.
+pub(crate) async fn connect(to: SocketAddr, local: Option<IpAddr>) -> Result<TcpStream, Error> {
     let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let socket = socket.map_err(|error| Error::os("socket", &error))?;
     socket.set_nodelay(true).map_err(|error| Error::os("setsockopt", &error))?;
+    keepalive::enable(&socket, keepalive::IDLE);
     if let Some(local) = local {
         socket.bind(SocketAddr::new(local, 0)).map_err(|error| Error::os("bind", &error))?;
     }

@@ -16,6 +16,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod hosts;
+pub mod keepalive;
 mod name_server;
 mod nss;
 mod race;

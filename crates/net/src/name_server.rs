@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
 use crate::Error;
-use crate::dial::any_port_for;
+use crate::dial::{any_port_for, connect};
 
 /// The UDP payload size that we advertise with EDNS. Answers of this size avoid IP fragmentation.
 const UDP_PAYLOAD: u16 = 1232;
@@ -57,7 +57,9 @@ impl NameServer {
         {
             return Ok(answer);
         }
-        let answer = self.over_tcp(&bytes).await.map_err(|error| Error::os("tcp", &error))?;
+        let stream = connect(self.address, None).await.map_err(|error| error.via("tcp"))?;
+        let answer =
+            Self::over_tcp(stream, &bytes).await.map_err(|error| Error::os("tcp", &error))?;
         answer_to(query, &answer).ok_or_else(|| Error::other("invalid DNS response"))
     }
 
@@ -83,8 +85,7 @@ impl NameServer {
         }
     }
 
-    async fn over_tcp(&self, bytes: &[u8]) -> io::Result<Vec<u8>> {
-        let mut stream = TcpStream::connect(self.address).await?;
+    async fn over_tcp(mut stream: TcpStream, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
         stream.write_all(&[&length.to_be_bytes(), bytes].concat()).await?;
         let mut answer = vec![0; usize::from(stream.read_u16().await?)];

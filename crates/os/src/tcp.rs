@@ -6,17 +6,14 @@ use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+pub use etch_net::keepalive::limit_unacknowledged;
 use rustix::net::{AddressFamily, bind, listen, sockopt};
 
-use crate::system::{CAN_SHARE_A_BOUND_PORT, set_send_timeout, tcp_socket};
+use crate::system::{CAN_SHARE_A_BOUND_PORT, tcp_socket};
 
 /// The listen backlog, which the kernel may cap at a lower value. The standard library's 128 is too
 /// small when all clients reconnect at once.
 const BACKLOG: i32 = 4096;
-/// The time between two TCP keepalive probes on an idle connection, as in Go.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Unanswered probes in a row before the connection is closed, as in Go.
-const PROBES: u32 = 9;
 
 /// Creates a non-blocking listener on `host:port`.
 ///
@@ -100,25 +97,11 @@ pub fn plain(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Enables `TCP_NODELAY` and TCP keepalive. Keepalive probes begin after `probe_after` without
-/// traffic. Options that the socket rejects are skipped.
+/// Enables `TCP_NODELAY` and TCP keepalive on an accepted connection. Keepalive probes begin after
+/// `probe_after` without traffic. Options that the socket rejects are skipped.
 pub fn tune(socket: impl AsFd, probe_after: Duration) {
-    let socket = socket.as_fd();
-    let _ = sockopt::set_tcp_nodelay(socket, true);
-    let _ = sockopt::set_socket_keepalive(socket, true);
-    let _ = sockopt::set_tcp_keepidle(socket, probe_after);
-    let _ = sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL);
-    let _ = sockopt::set_tcp_keepcnt(socket, PROBES);
-}
-
-/// Closes the connection if sent data stays unacknowledged for as long as keepalive takes to detect
-/// a dead peer.
-///
-/// Keepalive covers only idle connections; with data in flight, the kernel retransmits for about 15
-/// minutes. This timeout also disconnects a peer that stops reading, so use it only for protocols
-/// whose clients always read.
-pub fn limit_unacknowledged(socket: impl AsFd, probe_after: Duration) {
-    set_send_timeout(socket, probe_after + KEEPALIVE_INTERVAL * PROBES);
+    let _ = sockopt::set_tcp_nodelay(&socket, true);
+    etch_net::keepalive::enable(&socket, probe_after);
 }
 
 #[cfg(test)]
@@ -185,10 +168,7 @@ mod tests {
         let socket =
             TcpStream::connect(listener.local_addr().expect("it is bound")).expect("it answers");
         tune(&socket, Duration::from_secs(30));
-        limit_unacknowledged(&socket, Duration::from_secs(30));
         assert_eq!(sockopt::socket_keepalive(&socket), Ok(true));
         assert_eq!(sockopt::tcp_keepidle(&socket), Ok(Duration::from_secs(30)));
-        #[cfg(target_os = "linux")]
-        assert_eq!(sockopt::tcp_user_timeout(&socket), Ok(165_000));
     }
 }

@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use etch_gotext::os_error_text;
+use etch_net::keepalive;
 use etch_os::logging::Logger;
 use etch_os::{log_warn, tcp};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The idle time before TCP keepalive probes, as in Go.
-const PROBE_AFTER: Duration = Duration::from_secs(15);
 /// A port gets this many connections however low the limit of open files is.
 const MIN_CONNECTIONS: usize = 8;
 /// The minimum interval between warnings that a port has reached its connection limit.
@@ -47,7 +46,7 @@ pub(crate) async fn dial(
     timeout: Duration,
 ) -> Result<TcpStream, etch_net::Error> {
     let options = etch_net::DialOptions { local: None, timeout: Some(timeout) };
-    etch_net::dial(host, port, options).await.inspect(tune)
+    etch_net::dial(host, port, options).await
 }
 
 /// Sends an endpoint one of the requests of [`etch_rpc::probe`], and returns the start of its answer.
@@ -63,14 +62,14 @@ pub(crate) async fn probe(host: &str, port: u16, request: &[u8]) -> Option<Vec<u
     Some(answer)
 }
 
-/// Sets `TCP_NODELAY` and keepalive. Errors are ignored.
+/// Sets `TCP_NODELAY` and keepalive on an accepted connection. Errors are ignored.
 pub(crate) fn tune(stream: &TcpStream) {
-    tcp::tune(stream, PROBE_AFTER);
+    tcp::tune(stream, keepalive::IDLE);
 }
 
 /// Closes an HTTP/2 connection whose client has vanished while data was on its way.
 pub(crate) fn limit_unacknowledged(socket: BorrowedFd<'_>) {
-    tcp::limit_unacknowledged(socket, PROBE_AFTER);
+    tcp::limit_unacknowledged(&socket, keepalive::IDLE);
 }
 
 /// Raises the limit of open files to its maximum, and returns it.

@@ -171,6 +171,8 @@ impl Transport {
         let no_url = || Refused::Other("the peer has no URL".to_owned());
         let (url, _) = peer.url().ok_or_else(no_url)?;
         let connect = self.settings().connect_timeout();
+        // The response has no timeout. If the peer's machine restarts meanwhile, the peer is not
+        // silent, and only TCP keepalive or a retransmission ends this connection.
         let timeouts = Timeouts { connect, read: None, write: Some(SILENCE_MAX) };
         let opened = Connection::open(&*self.dialer, &url, timeouts).await;
         let mut connection = opened.map_err(|error| {

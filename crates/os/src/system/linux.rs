@@ -2,9 +2,8 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::Duration;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use rustix::pipe::{self, PipeFlags, SpliceFlags};
 
 /// Whether two sockets can bind the same address. On Linux they can with `SO_REUSEADDR`, as long as
@@ -14,11 +13,6 @@ pub const CAN_SHARE_A_BOUND_PORT: bool = true;
 /// A socket that does not block, and that child processes do not inherit.
 pub fn tcp_socket(family: AddressFamily) -> io::Result<OwnedFd> {
     Ok(socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
-}
-
-/// Ends the connection if sent data stays unacknowledged for this long.
-pub fn set_send_timeout(socket: impl AsFd, timeout: Duration) {
-    let _ = sockopt::set_tcp_user_timeout(socket, u32::try_from(timeout.as_millis()).unwrap_or(0));
 }
 
 /// Sets `TCP_NOTSENT_LOWAT`, so that a blocked write resumes as soon as a little data has been

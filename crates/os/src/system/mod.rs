@@ -9,7 +9,7 @@ mod imp;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub(crate) use self::imp::{CAN_SHARE_A_BOUND_PORT, set_send_timeout, tcp_socket};
+pub(crate) use self::imp::{CAN_SHARE_A_BOUND_PORT, tcp_socket};
 pub use self::imp::{limit_unsent, lower_thread_priority, splice, splice_pipe};
 
 /// The number of files that the process may have open.

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::net::{AddressFamily, SocketType, socket};
@@ -18,9 +17,6 @@ pub fn tcp_socket(family: AddressFamily) -> io::Result<OwnedFd> {
     ioctl_fionbio(&socket, true)?;
     Ok(socket)
 }
-
-/// Does nothing: the system's default retransmission timeout applies.
-pub fn set_send_timeout(_: impl AsFd, _: Duration) {}
 
 /// Does nothing: the system's default threshold for resuming a blocked write applies.
 pub fn limit_unsent(_: impl AsFd) {}

@@ -14,8 +14,6 @@ use etch_tls::LastGood;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 
-use crate::sockets;
-
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// If the listen address `text` names a Unix socket, returns the socket's path and whether it uses
@@ -69,11 +67,8 @@ impl Dialer {
         protocol: &[u8],
         log: &Logger,
     ) -> io::Result<Box<dyn Stream>> {
-        let tune = |socket: &TcpStream| {
-            sockets::tune(socket);
-            // Renewals and health checks must not wait behind megabytes in the send buffer.
-            etch_os::system::limit_unsent(socket);
-        };
+        // Renewals and health checks must not wait behind megabytes in the send buffer.
+        let tune = |socket: &TcpStream| etch_os::system::limit_unsent(socket);
         let handshake = |socket| async move {
             let mut config = Arc::unwrap_or_clone(self.load(log).map_err(io::Error::other)?);
             config.alpn_protocols = vec![protocol.to_vec()];
