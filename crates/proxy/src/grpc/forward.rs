@@ -240,18 +240,22 @@ async fn pass(
         messages.single(|message| shared.keys.request(method, message.clone())).await?;
     shared.calls.received(method, 1);
     proxy.upstream.check(&request)?;
+    let is_download = matches!(method, Method::RangeStream | Method::Snapshot);
     let open = async || {
         let link = proxy.upstream.link().await?;
         let forwarded =
             link.channel().call(method.path(), &Forwarded::of(&call).metadata, call.deadline());
         forwarded.send(request.clone());
         forwarded.finish();
+        if is_download {
+            forwarded.expect_download();
+        }
         Ok::<_, Status>((link, forwarded))
     };
     let (mut link, mut forwarded) = open().await?;
     let mut tried = 0;
     let mut has_begun = false;
-    if matches!(method, Method::RangeStream | Method::Snapshot) {
+    if is_download {
         sender.send_large();
     }
     loop {

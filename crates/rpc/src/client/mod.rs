@@ -10,6 +10,8 @@ mod receive;
 mod state;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod window_tests;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -337,6 +339,16 @@ impl Call {
         self.channel.0.borrow_mut().send(self.slot, None);
     }
 
+    /// Declares that the response is a large download, so that its window need not grow gradually.
+    /// Do not use this method for a call that stays open: the connection has only a few such windows.
+    pub fn expect_download(&self) {
+        self.expect(usize::MAX);
+    }
+
+    fn expect(&self, len: usize) {
+        self.channel.0.borrow_mut().stream(self.slot).expected = len;
+    }
+
     /// Waits until the response begins or the call ends. Cancel safe.
     pub async fn responded(&self) -> Result<(), Failed> {
         poll_fn(|cx| self.poll_fill(1, cx)).await.map(drop)
@@ -355,6 +367,7 @@ impl Call {
         let len = self.length(max).await?.ok_or_else(|| broken("an answer without a message"))?;
         if len > whole.max(PREVIEW) {
             self.require(PREFIX + PREVIEW).await?;
+            self.expect(len);
             let first = self.take(PREFIX, PREVIEW);
             let source = ArrivingMessage {
                 call: self,

@@ -22,10 +22,14 @@ use crate::status::{Code, Status};
 
 /// The initial receive window of a stream, in bytes. The window grows with the number of bytes that
 /// the stream's reader has consumed.
-const WINDOW_MIN: usize = 256 << 10;
+pub(super) const WINDOW_MIN: usize = 256 << 10;
 /// The size in bytes up to which a stream's receive window grows, unless a single message needs
-/// more.
-const WINDOW_MAX: usize = 1 << 20;
+/// more. Linux's default send buffer allows no more than this in one round trip.
+pub(super) const WINDOW_MAX: usize = 4 << 20;
+/// The total size of the windows that a connection opens at once for large responses, before their
+/// readers have consumed anything. The windows of further responses grow gradually, so that a crowd
+/// of slow readers does not cost `WINDOW_MAX` each.
+pub(super) const ADVANCES_MAX: usize = 8 * WINDOW_MAX;
 /// No further HEADERS or DATA frames are encoded while this many bytes are waiting to be written to
 /// the socket.
 const OUTPUT_MAX: usize = 128 << 10;
@@ -47,6 +51,10 @@ pub(super) struct Stream {
     is_queued: bool,
     pub(super) send_window: i64,
     pub(super) receive_window: usize,
+    /// The expected size of the response if the response is large, and otherwise 0.
+    pub(super) expected: usize,
+    /// The stream's share of [`ADVANCES_MAX`].
+    advance: usize,
     pub(super) inbox: BytesMut,
     pub(super) taken: usize,
     pub(super) reader: Option<Waker>,
@@ -71,6 +79,8 @@ impl Stream {
             is_queued: false,
             send_window: 0,
             receive_window: WINDOW_MIN,
+            expected: 0,
+            advance: 0,
             inbox: BytesMut::new(),
             taken: 0,
             reader: None,
@@ -137,6 +147,8 @@ pub(super) struct State {
     pub(super) activity: u64,
     /// Received bytes that have not been returned to the connection's window.
     pub(super) received: u32,
+    /// The part of [`ADVANCES_MAX`] that no stream has.
+    advances_left: usize,
     pub(super) responses: Responses,
     /// A header block that awaits a CONTINUATION frame.
     pub(super) partial: Option<(FrameHead, Vec<u8>)>,
@@ -168,6 +180,7 @@ impl State {
             has_settings: false,
             activity: 0,
             received: 0,
+            advances_left: ADVANCES_MAX,
             responses: Responses::new(),
             partial: None,
             pongs: 0,
@@ -245,6 +258,7 @@ impl State {
 
     pub(super) fn remove(&mut self, slot: usize) {
         let Some(stream) = self.slots[slot].take() else { return };
+        self.advances_left += stream.advance;
         if !stream.is_queued {
             self.free.push(slot);
         }
@@ -279,13 +293,21 @@ impl State {
 
     /// Refills a stream's receive window, at least so far that its inbox can reach `needed` bytes.
     pub(super) fn grant(&mut self, slot: usize, needed: usize) {
-        let stream = self.stream(slot);
-        let usual = (stream.taken / 4).clamp(WINDOW_MIN, WINDOW_MAX);
-        let granted = stream.inbox.len() + stream.receive_window;
-        if stream.end.is_some() || granted >= needed.max(usual / 2) {
+        let stream = self.slots[slot].as_mut().expect("a call keeps its slot");
+        // A stream that has not been sent has no ID for a WINDOW_UPDATE.
+        if stream.end.is_some() || stream.id == 0 {
             return;
         }
-        let more = (needed.max(usual) - granted).min(MAX_WINDOW as usize - stream.receive_window);
+        let advance = (stream.expected.min(WINDOW_MAX) - stream.advance).min(self.advances_left);
+        self.advances_left -= advance;
+        stream.advance += advance;
+        let usual = (stream.taken / 4).clamp(WINDOW_MIN, WINDOW_MAX).max(stream.advance);
+        let granted = stream.inbox.len() + stream.receive_window;
+        if advance == 0 && granted >= needed.max(usual - usual / 4) {
+            return;
+        }
+        let more = needed.max(usual).saturating_sub(granted);
+        let more = more.min(MAX_WINDOW as usize - stream.receive_window);
         stream.receive_window += more;
         let id = stream.id;
         if more > 0 {

@@ -1,0 +1,134 @@
+//! How many round trips large responses take, and how much memory they cost while nobody reads them.
+
+use std::task::Waker;
+
+use bytes::BytesMut;
+
+use super::state::{ADVANCES_MAX, WINDOW_MAX, WINDOW_MIN};
+use super::*;
+use crate::codec::frame::{FrameHead, HEAD, MAX_FRAME, head, kind, number};
+use crate::payload::{Kind, prefix};
+use crate::sniff::PREFACE;
+
+fn poll_once<F: Future>(future: F) -> Poll<F::Output> {
+    pin!(future).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+/// A channel without a socket, and a server that sends as much as the windows allow.
+struct Bench {
+    channel: Channel,
+    /// The unsent response and the send window of each stream.
+    streams: Vec<(Bytes, usize)>,
+}
+
+impl Bench {
+    fn new() -> Self {
+        let mut state = State::new(Common::new("member", false));
+        assert!(state.out.take().starts_with(PREFACE));
+        Self { channel: Channel(Rc::new(RefCell::new(state))), streams: Vec::new() }
+    }
+
+    /// Starts a call whose response has `count` messages of `len` bytes.
+    fn call(&mut self, count: usize, len: usize) -> Call {
+        let message = [&prefix(len)[..], &vec![7; len]].concat();
+        self.streams.push((message.repeat(count).into(), WINDOW_MIN));
+        self.channel.call("/t.S/M", &Metadata::default(), None)
+    }
+
+    /// Starts a unary call, and returns its response after the first round trip.
+    fn list(&mut self, len: usize) -> Box<dyn PayloadSource> {
+        let call = self.call(1, len);
+        self.round_trip();
+        match poll_once(call.answer(0, usize::MAX)) {
+            Poll::Ready(Ok(UnaryResponse::Large(_, Payload(Kind::Lazy(source))))) => source,
+            _ => panic!("the response has not begun"),
+        }
+    }
+
+    fn round_trip(&mut self) {
+        let state = &mut *self.channel.0.borrow_mut();
+        state.pump();
+        let mut sent = Bytes::from(state.out.take());
+        while let Some(head) = FrameHead::parse(&sent) {
+            let frame = sent.split_to(HEAD + head.len);
+            if head.kind == kind::WINDOW_UPDATE && head.stream != 0 {
+                self.streams[head.stream as usize / 2].1 +=
+                    number(&frame[HEAD..]).unwrap() as usize;
+            }
+        }
+        for (id, (unsent, window)) in (1..).step_by(2).zip(&mut self.streams) {
+            let allowed = unsent.split_to(unsent.len().min(*window));
+            *window -= allowed.len();
+            for data in allowed.chunks(MAX_FRAME) {
+                let frame = [&head(data.len(), kind::DATA, 0, id)[..], data].concat();
+                state.receive(&mut BytesMut::from(&frame[..])).unwrap();
+            }
+        }
+    }
+
+    /// Reads a response from [`Bench::list`], and returns the number of its round trips.
+    fn read(&mut self, mut source: Box<dyn PayloadSource>) -> usize {
+        let cx = Context::from_waker(Waker::noop());
+        let (mut left, mut trips) = (source.total_len(), 1);
+        while left > 0 {
+            if source.poll_ready(MAX_FRAME, &cx).is_ready() {
+                left -= source.next(MAX_FRAME).unwrap().unwrap().len();
+            } else {
+                self.round_trip();
+                trips += 1;
+            }
+        }
+        trips
+    }
+
+    fn unread_bytes(&self) -> usize {
+        self.channel.0.borrow_mut().running().map(|stream| stream.inbox.len()).sum()
+    }
+}
+
+#[test]
+fn a_list_of_up_to_4_mb_takes_two_round_trips() {
+    let mut bench = Bench::new();
+    // More lists than the connection has advances, because each list must return its advance.
+    for len in [300_000, 1_000_000].into_iter().chain([4_000_000; 10]) {
+        let list = bench.list(len);
+        assert_eq!(bench.read(list), 2, "{len} bytes");
+    }
+}
+
+#[test]
+fn a_download_gets_the_largest_window_in_each_round_trip() {
+    let mut bench = Bench::new();
+    let mut left = 3 * WINDOW_MAX / (32 << 10);
+    let call = bench.call(left, 32 << 10);
+    call.expect_download();
+    let mut trips = 0;
+    while left > 0 {
+        if let Poll::Ready(message) = poll_once(call.next(usize::MAX)) {
+            assert_eq!(message.unwrap().unwrap().len(), 32 << 10);
+            left -= 1;
+        } else {
+            bench.round_trip();
+            trips += 1;
+        }
+    }
+    assert!(trips <= 5, "{trips} round trips");
+}
+
+#[test]
+fn unread_lists_cost_little_memory_and_block_no_other_list() {
+    const LISTS: usize = 20;
+    let mut bench = Bench::new();
+    let mut unread = vec![bench.list(2 * WINDOW_MAX)];
+    (0..3).for_each(|_| bench.round_trip());
+    assert_eq!(bench.unread_bytes(), WINDOW_MAX);
+    unread.extend((1..LISTS).map(|_| bench.list(WINDOW_MAX)));
+    bench.round_trip();
+    assert!(bench.unread_bytes() <= ADVANCES_MAX + LISTS * WINDOW_MIN);
+    let list = bench.list(4_000_000);
+    assert!(bench.read(list) <= 4_000_000_usize.div_ceil(WINDOW_MIN));
+    // A list that has begun without an advance gets the advance of a call that ends.
+    let list = bench.list(4_000_000);
+    drop(unread);
+    assert_eq!(bench.read(list), 2);
+}
