@@ -114,10 +114,11 @@ impl Dialer {
         let io = TokioIo::new(Sniff { stream, head: Head::new(seen), fault: Arc::clone(&fault) });
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new());
-        // The connection's flow control window is larger than a stream's, so that one unread stream
-        // cannot starve the other streams. `h2` also closes a connection whose unread small frames
-        // cost more than half of that window. A stream full of the smallest responses costs 7 MiB.
-        builder.initial_stream_window_size(1 << 20).initial_connection_window_size(32 << 20);
+        // `h2` refills a stream's window when a third is used, so a download gets at least 4 MiB in
+        // each round trip. The connection's window is far larger, so that unread streams cannot
+        // starve the other streams. `h2` also closes a connection whose unread small frames cost
+        // more than half of that window. A stream full of the smallest responses costs 42 MiB.
+        builder.initial_stream_window_size(6 << 20).initial_connection_window_size(1 << 30);
         if !self.keep_alive_time.is_zero() {
             builder
                 .keep_alive_interval(self.keep_alive_time)

@@ -15,3 +15,4 @@ mod observe;
 mod recipes;
 mod secure;
 mod watch;
+mod windows;

@@ -93,6 +93,18 @@ impl Call {
         let _ = self.answers().send_data(frame.freeze(), false);
     }
 
+    /// Answers with a message as soon as the client's windows have room for the message.
+    pub async fn say_within_window(&mut self, message: &impl Message) {
+        let len = 5 + message.encoded_len();
+        let answers = self.answers();
+        answers.reserve_capacity(len);
+        while answers.capacity() < len {
+            let granted = std::future::poll_fn(|cx| answers.poll_capacity(cx)).await;
+            granted.expect("the stream is open").expect("the connection is open");
+        }
+        self.say(message);
+    }
+
     fn answers(&mut self) -> &mut SendStream<Bytes> {
         self.answers.get_or_insert_with(|| {
             let head = Response::builder().header("content-type", "application/grpc").body(());
