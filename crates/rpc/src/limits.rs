@@ -21,7 +21,8 @@ pub struct Limits {
     /// The maximum size of a sent message, in bytes.
     pub max_send_message: usize,
     /// The initial receive window of a stream, at least 65,535 bytes. A client can send this much
-    /// of a request before the request has acquired [`Permits`].
+    /// of a request before the request has acquired [`Permits`]. With the 1 MiB that etcd announces
+    /// on TLS ports, a crowd of large puts would therefore bypass the limits of memory.
     pub initial_stream_window: u32,
     /// The receive window of the connection. This many bytes can still arrive after the server has
     /// lowered the streams' windows to throttle the client.
