@@ -43,6 +43,10 @@ impl Outlet {
         QUEUE_BYTES_MAX.saturating_sub(self.queued.get())
     }
 
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.queued.get() > 0
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.get()
     }

@@ -207,6 +207,17 @@ impl StreamSender {
         }
     }
 
+    /// Whether queued messages may still be in memory, because the stream or its connection has not
+    /// written everything.
+    pub fn has_unsent(&self) -> bool {
+        match &self.to {
+            Destination::Connection(link) => {
+                link.call.shared.mux_no_wake(|mux| mux.has_unsent(link.call.key))
+            }
+            Destination::Local(outlet) => outlet.has_unsent(),
+        }
+    }
+
     /// Whether nothing can be sent any more.
     pub fn is_closed(&self) -> bool {
         match &self.to {

@@ -198,6 +198,11 @@ impl Mux {
         more.map_or(0, |more| more.queued)
     }
 
+    /// Whether a stream has queued bytes, or the connection has frames that it has not written.
+    pub(crate) fn has_unsent(&mut self, key: Key) -> bool {
+        self.out.pending() > 0 || self.queued(key) > 0
+    }
+
     /// Ready when the stream is gone: both sides have ended it, or one has reset it.
     pub(crate) fn poll_gone(&mut self, key: Key, cx: &Context<'_>) -> Poll<()> {
         let Some(more) = self.more(key) else { return Poll::Ready(()) };

@@ -129,6 +129,7 @@ async fn run(
         state.tick(net.member.clock.now_ms());
         let is_dismissed = stop.has_reached(Stage::Dismissed);
         notify_quiet_watchers(net, call, &mut state, is_dismissed);
+        state.set_has_unsent(sender.has_unsent());
         let polled;
         if is_cold {
             (state, out, polled) = poll_cold(net, state).await?;

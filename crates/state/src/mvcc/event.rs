@@ -97,6 +97,17 @@ impl Event {
         Self { revision, kind, key, previous, previous_len, field, kv_at, chunk, with_previous }
     }
 
+    /// Returns a copy of the event that keeps no arena chunk alive.
+    pub(crate) fn detached(&self) -> Self {
+        Self {
+            key: Bytes::copy_from_slice(&self.key),
+            field: Bytes::copy_from_slice(&self.field),
+            chunk: 0,
+            with_previous: OnceLock::new(),
+            ..*self
+        }
+    }
+
     /// Records the version of the key that this change replaces.
     pub(super) fn replacing(self, previous: Option<Version>) -> Self {
         let previous_len = previous.map_or(0, |version| version.size);

@@ -61,3 +61,4 @@ pub(crate) use previous::PreviousValues;
 pub(crate) use read::{Pinned, Reading, View, resolve};
 pub(crate) use select::{Query, Selection, select};
 pub(crate) use store::WALK;
+pub(crate) use value::CHUNK as ARENA_CHUNK;

@@ -129,7 +129,7 @@ pub(super) struct Arena {
 }
 
 /// The size of a chunk. It is small compared with the tail, since any slice keeps its chunk alive.
-const CHUNK: usize = 256 << 10;
+pub(crate) const CHUNK: usize = 256 << 10;
 
 impl Arena {
     /// Encodes a change whose `KeyValue` takes `kv_len` bytes.

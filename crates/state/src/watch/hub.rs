@@ -10,6 +10,7 @@ use etch_api::KeyRange;
 use etch_mutant::mutant;
 
 use super::catchup::Scans;
+use super::pins::Copies;
 use super::queue::{Delivery, Doorbell, Queue, Staged, lock};
 use super::ranges::RangeMap;
 use crate::mvcc::Event;
@@ -111,7 +112,7 @@ impl Hub {
             for subscription in 0..slot.staged.is_live.len() {
                 slot.staged.add_gap(subscription as u32, lost);
             }
-            if slot.queue.append(&mut slot.staged).signal {
+            if slot.queue.append(&mut slot.staged, &mut Copies::default()).signal {
                 note(&slot.queue, &mut bells);
             }
         }
@@ -222,10 +223,11 @@ impl Inner {
     /// Moves the staged events into the queues. Returns their number, and the doorbells to ring.
     fn flush(&mut self) -> (i64, Vec<Arc<Doorbell>>) {
         let mut queued = 0;
+        let mut copies = Copies::default();
         let mut bells = Vec::new();
         for at in self.touched.drain(..) {
             let slot = self.slots[at as usize].as_mut().expect("a touched stream has a slot");
-            let appended = slot.queue.append(&mut slot.staged);
+            let appended = slot.queue.append(&mut slot.staged, &mut copies);
             queued += appended.events as i64;
             if appended.signal {
                 note(&slot.queue, &mut bells);

@@ -33,6 +33,7 @@ mod encode;
 mod hub;
 mod message;
 mod permission;
+mod pins;
 mod queue;
 mod ranges;
 mod source;

@@ -8,12 +8,13 @@ use std::sync::{Arc, PoisonError};
 use etch_mutant::mutant;
 
 use super::Wake;
+use super::pins::{Copies, Pins};
 use crate::mvcc::Event;
 use crate::sync::{Mutex, MutexGuard};
 
-/// How many 256 KiB chunks of the store's arena the events in one queue may keep alive. Infrequent
-/// events keep one chunk each, however small they are. The limit is no less than the number of
-/// responses that etcd buffers for a stream.
+/// From how many chunks of the store's arena the events in one queue may come. A stream that has not
+/// been read during so many writes continues from history, so that apply copies no more events for
+/// it. The limit is no less than the number of responses that etcd buffers for a stream.
 pub(super) const CHUNKS: usize = 128;
 
 /// The most entries for which an empty buffer of events keeps room. Each stream has several buffers.
@@ -90,7 +91,7 @@ impl Doorbell {
 pub(super) struct QueueBound {
     pub events: usize,
     pub bytes: usize,
-    /// The maximum number of the store's memory chunks that the queued events may keep alive; see [`CHUNKS`].
+    /// The maximum number of arena chunks from which the queued events may come; see [`CHUNKS`].
     pub chunks: usize,
 }
 
@@ -113,8 +114,11 @@ impl QueueBound {
 struct Inner {
     entries: Vec<Delivery>,
     bytes: usize,
-    /// The number of arena chunks that the queued events keep alive.
+    /// The number of arena chunks from which the queued events come.
     chunks: usize,
+    /// The arena chunk from which the last queued event comes, or 0.
+    last_chunk: u32,
+    pins: Pins,
     /// The subscriptions whose events were dropped, each with its first dropped revision. A subscription is listed at
     /// most once.
     gaps: Vec<Gap>,
@@ -127,8 +131,8 @@ impl Inner {
     fn has_room(&self, batch: &Staged, bytes: usize, bound: QueueBound) -> bool {
         self.entries.len() + batch.deliveries.len() <= bound.events
             && self.bytes + bytes <= bound.bytes
-            // The memory chunks of this batch do not count against the bound yet, because the store still keeps them
-            // alive.
+            // The chunks of this batch do not count yet, so that one large batch does not make an
+            // empty queue overflow.
             && self.chunks < bound.chunks
     }
 }
@@ -156,7 +160,7 @@ impl Queue {
 
     /// Appends the events of a batch and its gaps. If the events do not fit, those of the busy
     /// subscriptions become gaps too. If the rest does not fit into the reserve, all events do.
-    pub(super) fn append(&self, batch: &mut Staged) -> Appended {
+    pub(super) fn append(&self, batch: &mut Staged, copies: &mut Copies) -> Appended {
         let mut inner = lock(&self.inner);
         let mut bytes = batch.bytes();
         let mut fits = inner.has_room(batch, bytes, self.bound);
@@ -169,9 +173,14 @@ impl Queue {
         let mut events = 0;
         if fits {
             events = deliveries.len();
-            let mut last = inner.entries.last().map_or(0, |delivery| delivery.event.chunk);
-            let chunks = deliveries.iter().map(|delivery| delivery.event.chunk);
-            inner.chunks += chunks.filter(|&chunk| mem::replace(&mut last, chunk) != chunk).count();
+            for Delivery { event, .. } in deliveries.iter_mut() {
+                if mem::replace(&mut inner.last_chunk, event.chunk) != event.chunk {
+                    inner.chunks += 1;
+                }
+                if !inner.pins.try_add(event) {
+                    *event = copies.of(event);
+                }
+            }
             if inner.entries.is_empty() {
                 mem::swap(&mut inner.entries, deliveries);
             } else {
@@ -188,12 +197,16 @@ impl Queue {
     }
 
     /// Moves all events into the empty `into`, and returns the gaps that follow these events.
-    pub(super) fn take(&self, into: &mut Vec<Delivery>) -> Vec<Gap> {
+    /// `has_unsent` says whether the stream still holds events that it took earlier.
+    pub(super) fn take(&self, into: &mut Vec<Delivery>, has_unsent: bool) -> Vec<Gap> {
         debug_assert!(into.is_empty(), "what was taken before is delivered first");
         recycle(into);
         let mut inner = lock(&self.inner);
         mem::swap(&mut inner.entries, into);
-        (inner.bytes, inner.chunks) = (0, 0);
+        (inner.bytes, inner.chunks, inner.last_chunk) = (0, 0, 0);
+        if !has_unsent {
+            inner.pins = Pins::default();
+        }
         inner.signalled = false;
         mem::take(&mut inner.gaps)
     }

@@ -150,6 +150,8 @@ pub struct StreamState {
     /// and how many remain in this poll.
     eager_bytes: Option<usize>,
     pub(super) eager_left: Option<usize>,
+    /// See [`StreamState::set_has_unsent`].
+    has_unsent: bool,
     control: Vec<OutMessage>,
     /// Progress requests of the client that were not answered yet.
     manual: u32,
@@ -200,6 +202,7 @@ impl StreamState {
             retry: false,
             eager_bytes: None,
             eager_left: None,
+            has_unsent: false,
             control: Vec::new(),
             manual: 0,
             requested_at: None,
@@ -214,6 +217,12 @@ impl StreamState {
     /// [`OutMessage::deferred`], and no pieces.
     pub fn defer_beyond(&mut self, bytes: usize) {
         self.eager_bytes = Some(bytes);
+    }
+
+    /// Says, before a poll, whether messages of earlier polls still wait to be written to the socket.
+    /// The arena chunks that these messages keep alive then count against the stream's limit.
+    pub fn set_has_unsent(&mut self, has_unsent: bool) {
+        self.has_unsent = has_unsent;
     }
 
     /// Handles a create request, and returns the watcher's id unless it is refused. `permission` is
@@ -419,7 +428,7 @@ impl StreamState {
             // Read the hub's revision before taking the queue, so that all events up to that
             // revision are taken.
             let mut horizon = self.hub.notified();
-            self.gaps = self.queue.take(&mut self.inbox);
+            self.gaps = self.queue.take(&mut self.inbox, self.has_unsent);
             mutant!(RaceProgressReadAfterQueue, horizon = self.hub.notified());
             let taken = self.inbox.len() as i64;
             self.hub.counters().pending_events.fetch_sub(taken, Ordering::Relaxed);
@@ -611,7 +620,7 @@ impl Drop for StreamState {
             self.hub.left_history();
         }
         self.inbox.clear();
-        self.queue.take(&mut self.inbox);
+        self.queue.take(&mut self.inbox, false);
         let counters = self.hub.counters();
         counters.watchers.fetch_sub(self.ids.len() as i64, Ordering::Relaxed);
         counters.pending_events.fetch_sub(self.inbox.len() as i64, Ordering::Relaxed);

@@ -4,6 +4,7 @@ mod headers;
 mod model;
 mod overflow;
 mod overtaken;
+mod pins;
 mod world;
 
 use std::cell::{Cell, RefCell};
@@ -305,7 +306,7 @@ fn a_full_queue_sends_its_watchers_to_history_without_a_gap() {
 }
 
 #[test]
-fn rare_events_that_wait_keep_few_chunks_alive() {
+fn rare_events_from_many_chunks_overflow_the_queue() {
     let mut b = Bench::new(StreamConfig::default());
     b.create(watch("a", ""));
     // Run twice, to check that events that were sent no longer count against the queue's bound.
