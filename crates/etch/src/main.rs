@@ -60,6 +60,7 @@ fn main() -> ExitCode {
 
 /// Prepares the process for running the server or a proxy.
 fn prepare_service() {
+    memory::disable_huge_pages();
     panics::install_hook();
     signals::reap();
     memory::give_back();

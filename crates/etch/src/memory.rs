@@ -1,4 +1,5 @@
-//! Returns freed memory to the system when a burst is over. The allocator does so only during later
+//! Keeps the memory of a server or proxy small: turns off transparent huge pages, and returns freed
+//! memory to the system when a burst is over. The allocator returns memory only during later
 //! allocations, so an idle server would keep the memory of its busiest second.
 //!
 //! Each thread releases its own free pages to the allocator's shared pool (`etch_os::allocator`).
@@ -14,6 +15,16 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 /// The index of mimalloc's option `purge_delay`, and its value in milliseconds. The default of a second
 /// keeps twice the memory under load and after it, and saves no CPU time.
 const PURGE_DELAY: (i32, c_long) = (15, 100);
+
+/// Turns off transparent huge pages for this process. If the kernel's mode is `always`, the first
+/// byte that is written in a 2 MiB region would otherwise make the whole region resident.
+///
+/// Child processes inherit the setting, so a tool that runs the user's commands must not call this.
+pub fn disable_huge_pages() {
+    // A sandbox may forbid the call. The process then only needs more memory.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+}
 
 /// Lowers the purge delay and starts the purge thread. The server works without that thread, so a failure to
 /// start it is ignored.
