@@ -3,7 +3,8 @@
 use std::io;
 
 use super::damage::Findings;
-use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, compare, damaged};
+use super::page::{IS_BUCKET, MAX_DEPTH, Page, Paging, View, compare, damaged};
+use super::read_ahead::{Direction, Leaves, ReadAhead};
 
 /// A key and its value, borrowed from the mapped file.
 pub type Row<'s> = (&'s [u8], &'s [u8]);
@@ -60,6 +61,8 @@ pub(super) struct Position<'s> {
     /// The pages from the root to the current leaf, each with the index of the selected element.
     stack: Vec<(Page<'s>, usize)>,
     state: State,
+    /// Set while the cursor goes from leaf to leaf in one direction.
+    ahead: Option<(Direction, Box<ReadAhead<'s>>)>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -72,7 +75,7 @@ enum State {
 
 impl<'s> Position<'s> {
     pub(super) fn new(view: View<'s>, root: Option<Page<'s>>) -> Self {
-        Self { view, root, stack: Vec::new(), state: State::Before }
+        Self { view, root, stack: Vec::new(), state: State::Before, ahead: None }
     }
 
     pub fn seek(&mut self, key: &[u8]) -> io::Result<Option<Row<'s>>> {
@@ -135,6 +138,7 @@ impl<'s> Position<'s> {
             if let Some(parent) = self.stack.len().checked_sub(2)
                 && let Some(to) = beside(&self.stack[parent].0, self.stack[parent].1, key)?
             {
+                self.ahead = None;
                 self.stack.truncate(parent + 1);
                 self.stack[parent].1 = to;
                 self.prefetch_leaf(parent, to + 1);
@@ -170,6 +174,7 @@ impl<'s> Position<'s> {
 
     /// Builds the stack down to a leaf; false if there is no bucket.
     fn descend(&mut self, pick: impl Fn(&Page<'s>) -> io::Result<usize>) -> io::Result<bool> {
+        self.ahead = None;
         self.stack.clear();
         let Some(root) = self.root else { return Ok(false) };
         self.down(root, pick)?;
@@ -229,7 +234,7 @@ impl<'s> Position<'s> {
                 return self.view.require.row(leaf, *at).map(|row| Some((row.key, row.value)));
             }
             let last = if leaf.count > 0 { leaf.key(leaf.count - 1)? } else { &[] };
-            if !self.step(|at, count| (at + 1 < count).then_some(at + 1), |_| 0)? {
+            if !self.step(Direction::Forward)? {
                 return self.end(State::After);
             }
             let (leaf, at) = self.stack.last_mut().expect("stepped");
@@ -257,7 +262,7 @@ impl<'s> Position<'s> {
                 return self.end(State::Before);
             }
             let first = leaf.key(0)?;
-            if !self.step(|at, _| at.checked_sub(1), |count| count - 1)? {
+            if !self.step(Direction::Backward)? {
                 return self.end(State::Before);
             }
             let (leaf, at) = self.stack.last_mut().expect("stepped");
@@ -269,22 +274,32 @@ impl<'s> Position<'s> {
     }
 
     /// Goes to a neighbouring leaf: up to a branch that has another child, and down again.
-    fn step(
-        &mut self,
-        sideways: impl Fn(usize, usize) -> Option<usize>,
-        enter: impl Fn(usize) -> usize,
-    ) -> io::Result<bool> {
+    fn step(&mut self, direction: Direction) -> io::Result<bool> {
         self.stack.pop_if(|(page, _)| page.leaf);
+        self.read_ahead(direction);
         while let Some((branch, at)) = self.stack.last_mut() {
-            if let Some(to) = sideways(*at, branch.count) {
+            if let Some(to) = direction.next(*at, branch.count) {
                 *at = to;
                 let child = self.view.page(branch.child(to)?)?;
-                self.down(child, |page| Ok(enter(page.count)))?;
+                self.down(child, |page| Ok(direction.first(page.count)))?;
                 return Ok(true);
             }
             self.stack.pop();
         }
         Ok(false)
+    }
+
+    /// Requests the leaves that follow the leaf to which the stack leads.
+    fn read_ahead(&mut self, direction: Direction) {
+        if self.view.paging == Paging::Refuse || self.stack.is_empty() {
+            return;
+        }
+        self.ahead.take_if(|(so_far, _)| *so_far != direction);
+        let (_, ahead) = self.ahead.get_or_insert_with(|| {
+            let leaves = Leaves::after(self.view, self.stack.clone(), direction);
+            (direction, Box::new(ReadAhead::new(leaves)))
+        });
+        ahead.advance();
     }
 
     fn end(&mut self, state: State) -> io::Result<Option<Row<'s>>> {

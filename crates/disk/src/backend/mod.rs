@@ -44,10 +44,11 @@ pub use cursor::{Cursor, Row};
 pub use damage::{Damage, DamagedRow, in_file};
 pub use many::AT_ONCE;
 pub use open::{Checks, Options, open_read_only};
+pub use page::Paging;
 pub use reader::DatabaseReader;
 pub use replace::{Received, Replacement};
 pub use scrub::Scrub;
-pub use snapshot::{Checked, Paging, Revisions, Snapshot};
+pub use snapshot::{Checked, Revisions, Snapshot};
 pub use walk::KeyRows;
 
 /// A store of buckets: one writer at a time, and any number of readers that never wait for it.

@@ -12,7 +12,7 @@ use super::bolt::{Bolt, Writer};
 use super::checksum::{SUM, TRAILER, write_trailer};
 use super::damage::in_file;
 use super::meta::{Meta, NO_FREELIST};
-use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, OnCacheMiss, View, damaged};
+use super::page::{self, BUCKET_HEAD, HEADER, IS_BUCKET, LEAF, Paging, View, damaged};
 use super::snapshot::{Root, SharedFile, Snapshot};
 use super::space::{PageUsage, Space};
 use super::walk::{KeyRows, walk};
@@ -89,7 +89,7 @@ impl Bolt {
         let mut is_checked = options.checks != Checks::Off;
         let shared = SharedFile::new(&file, is_checked);
         mutant!(StartUnchecked, is_checked = false);
-        let view = View::new(&*map, &meta, OnCacheMiss::Fault, is_checked);
+        let view = View::new(&*map, &meta, Paging::Wait, is_checked);
         let tolerated = (options.checks == Checks::KeepDamagedValues).then_some(&shared.findings);
         let reached = walk(view, &meta, tolerated, rows).map_err(|e| in_file(e, path))?;
         drop(map);
@@ -98,7 +98,7 @@ impl Bolt {
             file.set_len(meta.len())?;
             file_len = meta.len();
         }
-        let space = Space::new(&reached.used, reached.heads, reached.bare);
+        let space = Space::new(&reached.used, reached.heads, reached.tails, reached.bare);
         let writer = writer(space, file_len);
         let map = writer.map(None, meta.len())?;
         let root =

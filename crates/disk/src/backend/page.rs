@@ -5,10 +5,10 @@ use std::cmp::Ordering;
 use std::io;
 use std::ops::Range;
 
-use super::bit_set::BitSet;
 use super::checksum::Require;
 use super::damage::Damage;
 use super::meta::Meta;
+use super::space::PageUsage;
 use crate::fs::{Mapping, prefetch};
 
 /// Length of a page's header.
@@ -19,8 +19,6 @@ pub(super) const ELEMENT: usize = 16;
 pub(super) const BUCKET_HEAD: usize = 16;
 /// The maximum depth of a tree. Valid trees are far shallower, so the limit detects cycles.
 pub(super) const MAX_DEPTH: usize = 48;
-/// The most pages that are fetched for a node before its header tells its length.
-const PRESUMED_PAGES_MAX: u64 = 8;
 
 pub(super) const BRANCH: u16 = 1;
 pub(super) const LEAF: u16 = 2;
@@ -46,14 +44,13 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// How a read handles a page that is not in the page cache.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnCacheMiss {
-    /// Take a page fault, so that the kernel also reads ahead. Best for scans.
-    Fault,
-    /// Read only this node. Best for lookups, where read-ahead would read a hundred times too much.
-    Fetch,
-    /// Fail with `WouldBlock`.
+/// What a read does if a page is not in the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Paging {
+    /// The read requests the page's node from the disk, and waits for it. A plain page fault would
+    /// also read up to several megabytes around the page.
+    Wait,
+    /// The read fails with `WouldBlock`, so that it can be retried on a thread that may block.
     Refuse,
 }
 
@@ -61,9 +58,9 @@ pub(super) enum OnCacheMiss {
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     map: &'a dyn Mapping,
-    /// The first page of each node, if known.
-    heads: Option<&'a BitSet>,
-    miss: OnCacheMiss,
+    /// Where each node begins and ends. Unset unless the file has been scanned.
+    nodes: Option<&'a PageUsage>,
+    pub paging: Paging,
     pub require: Require,
     /// Whether [`View::page`] checks the checksum of the structure.
     checks_structure: bool,
@@ -74,7 +71,7 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    pub fn new(map: &'a dyn Mapping, meta: &Meta, miss: OnCacheMiss, is_checked: bool) -> Self {
+    pub fn new(map: &'a dyn Mapping, meta: &Meta, paging: Paging, is_checked: bool) -> Self {
         let require = match (is_checked, meta.is_sealed) {
             (false, _) => Require::Nothing,
             (true, false) => Require::ValidSums,
@@ -83,12 +80,18 @@ impl<'a> View<'a> {
         let page_size = meta.page_size;
         let high = meta.high;
         let bytes = map.bytes();
-        Self { map, heads: None, miss, require, checks_structure: true, bytes, page_size, high }
+        Self { map, nodes: None, paging, require, checks_structure: true, bytes, page_size, high }
     }
 
-    /// Returns a view that knows the first page of each node, and so can fetch a node at once.
-    pub fn with_heads(self, heads: &'a BitSet) -> Self {
-        Self { heads: Some(heads), ..self }
+    /// Returns a view that knows the pages of each node, and so can fetch a node at once. `nodes` is
+    /// empty for a file that was opened read-only.
+    pub fn with_nodes(self, nodes: &'a PageUsage) -> Self {
+        Self { nodes: (nodes.heads.len() > 0).then_some(nodes), ..self }
+    }
+
+    /// Returns whether the view knows the length of each node without reading its header.
+    pub fn knows_nodes(self) -> bool {
+        self.nodes.is_some()
     }
 
     /// Returns a view that verifies the checksums of rows, but not of the nodes' structure.
@@ -101,47 +104,58 @@ impl<'a> View<'a> {
         offset(pages.start)..offset(pages.end)
     }
 
-    /// Starts to read these pages from the disk, unless they are cached or this view does not fetch.
+    /// Returns whether these pages are in the page cache. This is only a hint.
+    #[inline]
+    pub fn is_cached(self, pages: Range<u64>) -> bool {
+        self.map.is_cached(self.byte_range(pages))
+    }
+
+    /// Starts to read these pages from the disk, unless they are cached or this view must not wait.
     #[inline]
     pub fn fetch(self, pages: Range<u64>) {
-        let bytes = self.byte_range(pages);
-        if self.miss == OnCacheMiss::Fetch && !self.map.is_cached(bytes.clone()) {
-            self.map.fetch(bytes);
+        if self.paging == Paging::Wait && !self.is_cached(pages.clone()) {
+            self.map.fetch(self.byte_range(pages));
         }
     }
 
-    /// Like [`View::fetch`], for the node `id`. The node is presumed to reach to the next node, so
-    /// that a value of several pages waits for the disk only once.
+    /// Like [`View::fetch`], for the node `id`. If its length is known, a value of several pages
+    /// waits for the disk only once.
     #[inline]
     pub fn fetch_node(self, id: u64) {
-        let next = id.saturating_add(1);
-        if self.miss != OnCacheMiss::Fetch || self.map.is_cached(self.byte_range(id..next)) {
-            return;
+        if self.paging == Paging::Wait && !self.is_cached(id..id.saturating_add(1)) {
+            self.map.fetch(self.byte_range(self.presumed_pages(id, 1)));
         }
-        let end = self.heads.filter(|heads| heads.get(id)).map_or(next, |heads| {
-            let limit = id + PRESUMED_PAGES_MAX;
-            (next..limit).find(|page| heads.get(*page)).unwrap_or(limit)
-        });
-        self.map.fetch(self.byte_range(id..end));
     }
 
-    /// Applies the [`OnCacheMiss`] policy to these pages. Call this before reading them.
+    /// Applies the view's [`Paging`] to these pages. Call this before reading them.
     #[inline]
     fn load(self, pages: Range<u64>) -> io::Result<()> {
-        match self.miss {
-            OnCacheMiss::Fault => {}
-            OnCacheMiss::Fetch => self.fetch(pages),
-            OnCacheMiss::Refuse if self.map.is_cached(self.byte_range(pages)) => {}
-            OnCacheMiss::Refuse => return Err(io::ErrorKind::WouldBlock.into()),
+        match self.paging {
+            Paging::Wait => self.fetch(pages),
+            Paging::Refuse if self.is_cached(pages) => {}
+            Paging::Refuse => return Err(io::ErrorKind::WouldBlock.into()),
         }
         Ok(())
     }
 
-    /// The number of pages of the branch or leaf `id`, if its header is cached.
-    pub fn cached_length(self, id: u64) -> Option<u64> {
-        let bytes = self.byte_range(id..id.saturating_add(1));
-        let header = self.bytes.get(bytes.clone()).filter(|_| self.map.is_cached(bytes))?;
-        Some(u64::from(u32_at(header, 12)?) + 1)
+    /// Returns the ID of the page that follows node `id`, if the view knows the node.
+    fn known_end(self, id: u64) -> Option<u64> {
+        Some(self.nodes.filter(|nodes| nodes.heads.get(id))?.tails.next_set(id)? + 1)
+    }
+
+    /// Returns the pages of node `id`, or `guess` pages if the view does not know the node.
+    pub fn presumed_pages(self, id: u64, guess: u64) -> Range<u64> {
+        let end = self.known_end(id).unwrap_or(id.saturating_add(guess));
+        id.min(self.high)..end.min(self.high)
+    }
+
+    /// Returns the ID of the page that follows node `id`, which must be below the high-water mark.
+    /// If the view does not know the node, this waits for its header, which must be requested.
+    pub fn read_end(self, id: u64) -> Option<u64> {
+        self.known_end(id).or_else(|| {
+            let header = self.bytes.get(self.byte_range(id..id + 1))?;
+            Some(id + 1 + u64::from(overflow_of(header, id, self.high).ok()?))
+        })
     }
 
     /// Prefetches the first `len` bytes of page `id` into the CPU cache, if the page exists.
@@ -157,9 +171,9 @@ impl<'a> View<'a> {
         if id < 2 || id >= self.high {
             return Err(damaged(id, "outside of the file's pages"));
         }
-        match self.miss {
-            OnCacheMiss::Fetch => self.fetch_node(id),
-            _ => self.load(id..id + 1)?,
+        match self.paging {
+            Paging::Wait => self.fetch_node(id),
+            Paging::Refuse => self.load(id..id + 1)?,
         }
         // `high` times the page size was checked to fit when the view was made.
         let rest = self.bytes.get(id as usize * self.page_size..).unwrap_or_default();

@@ -6,6 +6,7 @@ use super::Bucket;
 use super::cursor::Row;
 use super::damage::Damage;
 use super::page::{IS_BUCKET, MAX_DEPTH, Page, View, damaged};
+use super::read_ahead::{Leaves, ReadAhead};
 use super::snapshot::Snapshot;
 
 type Visit<'v, 's> = &'v mut dyn FnMut(Result<Row<'s>, Damage>) -> io::Result<()>;
@@ -16,12 +17,14 @@ impl Snapshot {
     pub fn salvage<'s>(&'s self, bucket: Bucket, visit: Visit<'_, 's>) -> io::Result<()> {
         let view = self.root.view();
         let Some(start) = self.root.start(view.rows_only(), bucket)? else { return Ok(()) };
-        Salvage { view, last: None, nodes_left: view.high, visit }.node(start, MAX_DEPTH)
+        let ahead = ReadAhead::new(Leaves::after_key(view, start, &[]));
+        Salvage { view, ahead, last: None, nodes_left: view.high, visit }.node(start, MAX_DEPTH)
     }
 }
 
 struct Salvage<'v, 's> {
     view: View<'s>,
+    ahead: ReadAhead<'s>,
     /// The key of the last row visited.
     last: Option<&'s [u8]>,
     /// How many more nodes may be visited. This bounds the scan if damaged branches form a cycle.
@@ -42,6 +45,7 @@ impl<'s> Salvage<'_, 's> {
         self.nodes_left -= 1;
         let checked = page.check().and_then(|()| self.view.require.structure(&page));
         if page.leaf {
+            self.ahead.advance();
             return match checked {
                 Ok(()) => self.leaf(&page),
                 Err(error) => self.damaged_leaf(&page, error),

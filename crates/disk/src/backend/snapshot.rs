@@ -11,10 +11,11 @@ use super::damage::{Damage, Findings};
 use super::many::{self, AT_ONCE};
 use super::meta::Meta;
 use super::page::{
-    BUCKET_HEAD, BucketRoot, IS_BUCKET, MAX_DEPTH, OnCacheMiss, Page, View, bucket_place, damaged,
+    BUCKET_HEAD, BucketRoot, IS_BUCKET, MAX_DEPTH, Page, Paging, View, bucket_place, damaged,
 };
+use super::read_ahead::{Leaves, request_keys};
 use super::space::PageUsage;
-use super::{read_ahead, walk};
+use super::walk;
 use crate::fs::{File, Mapping};
 
 /// The per-file state that all roots of a database file share.
@@ -84,8 +85,8 @@ impl Root {
     }
 
     pub fn view(&self) -> View<'_> {
-        View::new(&*self.map, &self.meta, OnCacheMiss::Fetch, self.shared.is_checked)
-            .with_heads(&self.census.heads)
+        View::new(&*self.map, &self.meta, Paging::Wait, self.shared.is_checked)
+            .with_nodes(&self.census)
     }
 
     pub fn map(&self) -> &Arc<dyn Mapping> {
@@ -171,15 +172,6 @@ pub struct Checked {
     pub mismatched_child: Option<u64>,
 }
 
-/// What a read does if a page is not in the page cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Paging {
-    /// The read blocks until the page is loaded from the disk.
-    Wait,
-    /// The read fails with `WouldBlock`, so that it can be retried on a thread that may block.
-    Refuse,
-}
-
 /// A consistent read-only view of one commit. Its pages are not reused until the last clone is
 /// dropped, so a long-lived snapshot makes the file grow. It is cheap to clone, and can be read
 /// from many threads.
@@ -199,20 +191,22 @@ impl Snapshot {
         self.paging = paging;
     }
 
+    /// Returns how lookups and cursors handle uncached pages.
+    pub fn paging(&self) -> Paging {
+        self.paging
+    }
+
     /// Passes the current time to the file's mapping. Call this about once a second, so that
     /// evictions from the page cache are noticed.
     pub fn set_time(&self, now_s: u64) {
         self.root.map.set_time(now_s);
     }
 
-    /// Returns a view of the pages. `waiting` is the policy for uncached pages if this snapshot may
-    /// block.
-    fn view(&self, waiting: OnCacheMiss) -> View<'_> {
-        let miss = if self.paging == Paging::Wait { waiting } else { OnCacheMiss::Refuse };
+    fn view(&self) -> View<'_> {
         let mut is_checked = self.root.shared.is_checked;
         mutant!(ReadUnchecked, is_checked = false);
-        View::new(&*self.root.map, &self.root.meta, miss, is_checked)
-            .with_heads(&self.root.census.heads)
+        View::new(&*self.root.map, &self.root.meta, self.paging, is_checked)
+            .with_nodes(&self.root.census)
     }
 
     pub(super) fn findings(&self) -> &Findings {
@@ -226,12 +220,24 @@ impl Snapshot {
         damage.into()
     }
 
-    /// Starts loading about `bytes` of a bucket into the page cache, beginning at `key`, ahead of a
-    /// cursor.
+    /// Starts loading about `bytes` of a bucket into the page cache, beginning at `key`, for a
+    /// cursor that is created later. A cursor reads ahead by itself only while it moves.
     pub fn read_ahead(&self, bucket: Bucket, key: &[u8], bytes: usize) -> io::Result<()> {
-        let view = self.view(OnCacheMiss::Fetch).rows_only();
+        let view = self.view().rows_only();
         let Some(start) = self.start(view, bucket)? else { return Ok(()) };
-        self.findings().note(read_ahead::leaves_from(view, start, key, bytes))
+        Leaves::after_key(view, start, key).request(bytes);
+        Ok(())
+    }
+
+    /// Starts loading the rows of `keys` into the page cache, for lookups in that order. Returns how
+    /// many of the first keys it has covered, which is at least one unless `keys` is empty.
+    pub fn read_ahead_keys(&self, bucket: Bucket, keys: &[impl AsRef<[u8]>]) -> usize {
+        let view = self.view().rows_only();
+        match self.root.start(view, bucket) {
+            // The lookups report any damage.
+            Ok(Some(start)) => request_keys(view, start, keys).unwrap_or(keys.len()),
+            _ => keys.len(),
+        }
     }
 
     #[inline]
@@ -244,8 +250,8 @@ impl Snapshot {
     ///
     /// A revision never changes, so a row with the right key and a valid checksum is correct
     /// however it was reached. A miss must be confirmed with all checks.
-    fn lookup_view(&self, waiting: OnCacheMiss, bucket: Bucket) -> View<'_> {
-        let view = self.view(waiting);
+    fn lookup_view(&self, bucket: Bucket) -> View<'_> {
+        let view = self.view();
         if bucket == Bucket::Key { view.rows_only() } else { view }
     }
 
@@ -274,18 +280,14 @@ impl Snapshot {
         match &attempt {
             Ok(Some(_)) => attempt,
             Err(error) if Damage::of(error).is_none() => attempt,
-            _ => self.findings().note(self.lookup(self.view(OnCacheMiss::Fetch), bucket, key)),
+            _ => self.findings().note(self.lookup(self.view(), bucket, key)),
         }
     }
 
     /// Returns the value of `key`. As in all reads, [`Damage`] is recorded and returned as an
     /// error.
     pub fn get(&self, bucket: Bucket, key: &[u8]) -> io::Result<Option<&[u8]>> {
-        self.confirm(
-            self.lookup(self.lookup_view(OnCacheMiss::Fetch, bucket), bucket, key),
-            bucket,
-            key,
-        )
+        self.confirm(self.lookup(self.lookup_view(bucket), bucket, key), bucket, key)
     }
 
     /// The values of at most [`AT_ONCE`] keys, in their order. For keys that lie far apart this is faster than as many
@@ -295,7 +297,7 @@ impl Snapshot {
         bucket: Bucket,
         keys: &[impl AsRef<[u8]>],
     ) -> io::Result<[Option<&[u8]>; AT_ONCE]> {
-        let view = self.lookup_view(OnCacheMiss::Fetch, bucket);
+        let view = self.lookup_view(bucket);
         let Some(start) = self.start(view, bucket)? else { return Ok([None; AT_ONCE]) };
         let mut values = match many::values(view, start, keys) {
             Err(error) if Damage::of(&error).is_some() => [None; AT_ONCE],
@@ -309,7 +311,7 @@ impl Snapshot {
 
     /// Returns a reader that is optimized for looking up revisions that are close together.
     pub fn revisions(&self) -> io::Result<Revisions<'_>> {
-        let view = self.lookup_view(OnCacheMiss::Fault, Bucket::Key);
+        let view = self.lookup_view(Bucket::Key);
         Ok(Revisions {
             snapshot: self,
             position: Position::new(view, self.start(view, Bucket::Key)?),
@@ -318,13 +320,13 @@ impl Snapshot {
 
     /// A cursor before the first key of a bucket.
     pub fn cursor(&self, bucket: Bucket) -> io::Result<Cursor<'_>> {
-        let view = self.view(OnCacheMiss::Fault);
+        let view = self.view();
         Ok(Cursor::new(Position::new(view, self.start(view, bucket)?), self.findings()))
     }
 
     /// The names of all buckets in the file in order, including unknown ones.
     pub fn bucket_names(&self) -> io::Result<Vec<Vec<u8>>> {
-        let view = self.view(OnCacheMiss::Fetch);
+        let view = self.view();
         let mut names = Vec::new();
         self.findings().note(bucket_names_below(
             view,
@@ -342,7 +344,7 @@ impl Snapshot {
     }
 
     fn position_in(&self, name: &[u8]) -> io::Result<Option<Position<'_>>> {
-        let view = self.view(OnCacheMiss::Fault);
+        let view = self.view();
         let Some((page, i)) = find(view, self.root.meta.root, name)? else { return Ok(None) };
         let entry = view.require.row(&page, i)?;
         if entry.flags & IS_BUCKET == 0 {
@@ -368,8 +370,7 @@ impl Snapshot {
     /// Verifies the whole snapshot: no page is used twice, keys are sorted, offsets are in bounds,
     /// and checksums match. Returns the first damage found as an error.
     pub fn check(&self) -> io::Result<Checked> {
-        let reached =
-            walk::walk(self.view(OnCacheMiss::Fault), &self.root.meta, None, &mut |_, _| {});
+        let reached = walk::walk(self.view(), &self.root.meta, None, &mut |_, _| {});
         let reached = self.findings().note(reached)?;
         let in_use = reached.used.ones() * self.root.meta.page_size as u64;
         let nodes = reached.heads.ones();
@@ -387,12 +388,18 @@ impl Snapshot {
     /// pages that the tree does not reach. The file must be from `open_read_only`, whose mapping ends
     /// with the file.
     pub fn find_in_any_leaf(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<u64> {
-        let mut view = self.view(OnCacheMiss::Fault);
+        let mut view = self.view();
         view.high = (view.bytes.len() / view.page_size) as u64;
         let has_key = |page: Page<'_>| {
             page.leaf && (0..page.count).any(|i| page.key(i).is_ok_and(&is_wanted))
         };
-        (2..view.high).find(|id| view.page(*id).is_ok_and(has_key))
+        const STEP_PAGES: u64 = 256;
+        (0..view.high).find(|id| {
+            if id.is_multiple_of(STEP_PAGES) {
+                view.fetch(*id..id + 2 * STEP_PAGES);
+            }
+            view.page(*id).is_ok_and(has_key)
+        })
     }
 }
 

@@ -16,6 +16,8 @@ const MANY: u64 = 64;
 pub(super) struct PageUsage {
     /// The first page of each node.
     pub heads: BitSet,
+    /// The last page of each node.
+    pub tails: BitSet,
     /// The number of nodes without checksums.
     pub bare: u64,
     /// The number of unused pages.
@@ -28,6 +30,8 @@ pub(super) struct Space {
     free: BitSet,
     /// Pages in use at which a branch or a leaf starts.
     heads: BitSet,
+    /// Pages in use at which a branch or a leaf ends.
+    tails: BitSet,
     /// The first pages of the nodes that have no checksums.
     bare: BitSet,
     high: u64,
@@ -47,7 +51,7 @@ pub(super) struct Space {
 
 impl Space {
     /// Creates the allocator from a scan of the tree. Every page that is not in `used` is free.
-    pub fn new(used: &BitSet, heads: BitSet, bare: BitSet) -> Self {
+    pub fn new(used: &BitSet, heads: BitSet, tails: BitSet, bare: BitSet) -> Self {
         let high = used.len();
         let mut free = BitSet::new(high);
         let mut at = used.next_clear(0);
@@ -58,6 +62,7 @@ impl Space {
         Self {
             free,
             heads,
+            tails,
             bare,
             high,
             waiting: VecDeque::new(),
@@ -75,7 +80,12 @@ impl Space {
     /// free.
     pub fn census(&self) -> PageUsage {
         let free = self.free_pages() + self.waiting_pages;
-        PageUsage { heads: self.heads.clone(), bare: self.bare.ones(), free }
+        PageUsage {
+            heads: self.heads.clone(),
+            tails: self.tails.clone(),
+            bare: self.bare.ones(),
+            free,
+        }
     }
 
     pub fn bare(&self) -> &BitSet {
@@ -142,11 +152,13 @@ impl Space {
         self.high += pages;
         self.free.resize(self.high);
         self.heads.resize(self.high);
+        self.tails.resize(self.high);
         self.taken(start, pages)
     }
 
     fn taken(&mut self, start: u64, pages: u64) -> u64 {
         self.heads.set(start);
+        self.tails.set(start + pages - 1);
         self.taken.push((start, pages));
         start
     }
@@ -201,6 +213,7 @@ impl Space {
         let given = std::mem::take(&mut self.given);
         for (start, pages) in &given {
             self.heads.clear(*start);
+            self.tails.clear(start + pages - 1);
             if self.bare.get(*start) {
                 self.bare.clear(*start);
             }
@@ -213,18 +226,21 @@ impl Space {
         self.high = self.free.tail();
         self.free.resize(self.high);
         self.heads.resize(self.high);
+        self.tails.resize(self.high);
     }
 
     /// Undoes the transaction's allocations and frees.
     pub fn rollback(&mut self) {
         for (start, pages) in std::mem::take(&mut self.taken) {
             self.heads.clear(start);
+            self.tails.clear(start + pages - 1);
             (start..start + pages).for_each(|page| self.free.set(page));
         }
         self.given.clear();
         self.high = self.high_before;
         self.free.resize(self.high);
         self.heads.resize(self.high);
+        self.tails.resize(self.high);
     }
 
     /// The last branch or leaf that starts before `before`.
@@ -245,7 +261,7 @@ mod tests {
     fn space(used: &[u64], high: u64) -> Space {
         let mut bits = BitSet::new(high);
         used.iter().for_each(|page| bits.set(*page));
-        Space::new(&bits, BitSet::new(high), BitSet::new(high))
+        Space::new(&bits, BitSet::new(high), BitSet::new(high), BitSet::new(high))
     }
 
     #[test]

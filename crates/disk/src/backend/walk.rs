@@ -1,5 +1,5 @@
 //! Scans every page that is reachable from a root. The scan finds the free pages, and verifies the
-//! structure and all checksums. It needs three bits of memory per page.
+//! structure and all checksums. It needs four bits of memory per page.
 
 use std::io;
 
@@ -12,6 +12,7 @@ use super::page::{
     BucketRoot, Entry, IS_BUCKET, MAX_DEPTH, Page, View, bucket_place, damaged, u16_at, u32_at,
     u64_at,
 };
+use super::read_ahead::{Leaves, ReadAhead};
 
 const FREELIST: u16 = 16;
 
@@ -24,6 +25,8 @@ pub(super) struct Reached {
     pub used: BitSet,
     /// Pages in use at which a branch or a leaf starts.
     pub heads: BitSet,
+    /// Pages in use at which a branch or a leaf ends.
+    pub tails: BitSet,
     /// The first pages of the nodes that have no checksums.
     pub bare: BitSet,
     /// The number of keys, excluding the names of buckets.
@@ -46,6 +49,7 @@ pub(super) fn walk(
         reached: Reached {
             used: BitSet::new(meta.high),
             heads: BitSet::new(meta.high),
+            tails: BitSet::new(meta.high),
             bare: BitSet::new(meta.high),
             keys: 0,
             mismatched_child: None,
@@ -120,11 +124,13 @@ impl<'a> Walker<'a, '_> {
     /// overflow the call stack.
     fn tree(&mut self, root: u64, nesting: Nesting) -> io::Result<()> {
         let mut leaf_depth = None;
+        let mut ahead = ReadAhead::new(Leaves::after_key(self.view, self.view.page(root)?, &[]));
         let mut steps = vec![Step { page: root, depth: 0, low: &[], high: None }];
         while let Some(step) = steps.pop() {
             let page = self.view.page(step.page)?;
             self.mark(page.id, page.pages())?;
             self.reached.heads.set(page.id);
+            self.reached.tails.set(page.id + page.pages() - 1);
             if Trailer::of(&page).is_none() {
                 self.reached.bare.set(page.id);
             }
@@ -144,6 +150,7 @@ impl<'a> Walker<'a, '_> {
                     return Err(damaged(page.id, "a leaf at another depth than the others"));
                 }
                 self.leaf(page, nesting)?;
+                ahead.advance();
                 continue;
             }
             if step.depth >= MAX_DEPTH {

@@ -17,8 +17,8 @@ const FETCH_BYTES_MAX: usize = 128 << 10;
 /// A read-only mapping of a file's beginning.
 pub(super) struct RealMapping {
     map: Option<Mmap>,
-    /// Tracks which pages are in the page cache. Set only for the mapping of a writable database.
-    residency: Option<Residency>,
+    /// Tracks which pages are in the page cache.
+    residency: Residency,
     /// The base-2 logarithm of the system's page size.
     page_shift: u32,
 }
@@ -32,21 +32,16 @@ impl RealMapping {
                 "a view past the end of the file",
             ));
         }
-        Self::map(file, len)
+        Self::ahead(file, len)
     }
 
     /// Maps `len` bytes of a file that may be shorter for now.
     pub(super) fn ahead(file: &File, len: u64) -> io::Result<Self> {
-        let mapping = Self::map(file, len)?;
-        let pages = mapping.pages(0..mapping.bytes().len()).end;
-        Ok(Self { residency: Some(Residency::new(pages)), ..mapping })
-    }
-
-    fn map(file: &File, len: u64) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(io::Error::other)?;
         let page_shift = rustix::param::page_size().ilog2();
+        let residency = Residency::new(len.div_ceil(1 << page_shift));
         if len == 0 {
-            return Ok(Self { map: None, residency: None, page_shift });
+            return Ok(Self { map: None, residency, page_shift });
         }
         // SAFETY: the mapping is read-only and owned by `Mmap`, which unmaps it once. Two things
         // could still invalidate a `&[u8]` into it.
@@ -58,7 +53,7 @@ impl RealMapping {
         // bytes written before the call.
         #[allow(unsafe_code)]
         let map = unsafe { MmapOptions::new().len(len).map(file)? };
-        Ok(Self { map: Some(map), residency: None, page_shift })
+        Ok(Self { map: Some(map), residency, page_shift })
     }
 
     /// The system's pages that hold these bytes.
@@ -93,13 +88,13 @@ impl Mapping for RealMapping {
     }
 
     fn is_cached(&self, bytes: Range<usize>) -> bool {
-        let Some(residency) = &self.residency else { return true };
-        residency.contains(self.pages(bytes), |group| self.cached_pages(group))
+        self.residency.contains(self.pages(bytes), |group| self.cached_pages(group))
     }
 
     fn fetch(&self, bytes: Range<usize>) {
         let Some(map) = &self.map else { return };
         let end = bytes.end.min(map.len());
+        self.residency.note_loaded(end.saturating_sub(bytes.start));
         for start in (bytes.start..end).step_by(FETCH_BYTES_MAX) {
             // Ignore errors, because a page fault loads the pages anyway.
             let _ = map.advise_range(Advice::WillNeed, start, FETCH_BYTES_MAX.min(end - start));
@@ -107,9 +102,7 @@ impl Mapping for RealMapping {
     }
 
     fn set_time(&self, now_s: u64) {
-        if let Some(residency) = &self.residency {
-            residency.set_time(now_s);
-        }
+        self.residency.set_time(now_s);
     }
 }
 

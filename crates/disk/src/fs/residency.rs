@@ -1,19 +1,22 @@
 //! Tracks which pages of a mapping are in the page cache. A `mincore` call takes about as long as a
-//! whole cached read, so its results are cached for a few seconds.
+//! whole cached read, so its results are cached for a few seconds, or until other pages are loaded.
 //!
 //! Rejected: all reads on other threads would cost each get two wake-ups. A cache of our own with
-//! `pread` would copy each page, and need a size. `MADV_RANDOM`, which etcd sets, turns off the
-//! read-ahead that starts and snapshots need; only lookups avoid it, by requesting their pages
-//! first.
+//! `pread` would copy each page, and need a size. `MADV_RANDOM`, which etcd sets, would make a
+//! read that has not requested its pages wait for each page singly. Reads avoid the kernel's
+//! read-ahead by requesting their pages first.
 
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 /// The number of pages that one `mincore` call queries.
 pub(super) const GROUP_PAGES: usize = 32;
 /// How long a `mincore` result is trusted. A page that is evicted meanwhile costs its reader one
 /// page fault.
 const EPOCH_SECONDS: u64 = 4;
+/// An epoch also ends when this many bytes have been loaded, because they evict other pages if
+/// memory is short. The page faults for those would read ahead, and so evict even more pages.
+const EPOCH_BYTES: usize = 1 << 20;
 
 /// A cache of `mincore` results for one mapping.
 pub(super) struct Residency {
@@ -21,18 +24,33 @@ pub(super) struct Residency {
     /// lower 32 bits mark the cached pages.
     groups: Box<[AtomicU64]>,
     epoch: AtomicU32,
+    /// The current time, in units of [`EPOCH_SECONDS`].
+    period: AtomicU64,
+    /// The number of bytes that were requested from the disk. It may wrap.
+    loaded: AtomicUsize,
 }
 
 impl Residency {
     /// Creates a tracker for `pages` pages, none of which is known to be cached.
     pub fn new(pages: usize) -> Self {
         let groups = (0..pages.div_ceil(GROUP_PAGES)).map(|_| AtomicU64::new(0)).collect();
-        Self { groups, epoch: AtomicU32::new(0) }
+        Self { groups, epoch: 0.into(), period: 0.into(), loaded: 0.into() }
     }
 
     /// Sets the current time, which expires the results from earlier epochs.
     pub fn set_time(&self, now_s: u64) {
-        self.epoch.store((now_s / EPOCH_SECONDS) as u32, Ordering::Relaxed);
+        let period = now_s / EPOCH_SECONDS;
+        if self.period.swap(period, Ordering::Relaxed) != period {
+            self.epoch.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Records that `bytes` were requested from the disk, which may expire the results.
+    pub fn note_loaded(&self, bytes: usize) {
+        let before = self.loaded.fetch_add(bytes, Ordering::Relaxed);
+        if before % EPOCH_BYTES + bytes >= EPOCH_BYTES {
+            self.epoch.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether all of `pages` are in the page cache. `ask` queries the kernel for the
@@ -88,5 +106,15 @@ mod tests {
         residency.set_time(EPOCH_SECONDS);
         assert_eq!(check(0..70), (false, 1));
         assert_eq!(check(128..1000), (true, 0), "beyond the mapping");
+    }
+
+    #[test]
+    fn an_eviction_is_noticed_after_other_pages_were_loaded() {
+        let residency = Residency::new(100);
+        assert!(residency.contains(0..1, |_| u32::MAX));
+        residency.note_loaded(EPOCH_BYTES - 1);
+        assert!(residency.contains(0..1, |_| 0));
+        residency.note_loaded(1);
+        assert!(!residency.contains(0..1, |_| 0));
     }
 }

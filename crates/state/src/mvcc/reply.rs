@@ -309,6 +309,44 @@ impl Items {
 
     /// Appends items until `out` is `target` bytes long or all are there.
     pub fn fill(&mut self, out: &mut BytesMut, target: usize) -> io::Result<()> {
+        if self.tree.as_ref().is_none_or(|tree| tree.paging() == Paging::Refuse) {
+            return self.append(out, target);
+        }
+        // Reading ahead looks up each item once more, so it begins only at a page that is not cached.
+        loop {
+            self.set_paging(Paging::Refuse);
+            let cached = self.append(out, target);
+            self.set_paging(Paging::Wait);
+            match cached {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                done => return done,
+            }
+            let requested = self.read_ahead();
+            self.append(out, target.min(out.len() + requested))?;
+            if out.len() == target || requested == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    fn set_paging(&mut self, paging: Paging) {
+        if let Some(tree) = &mut self.tree {
+            tree.set_paging(paging);
+        }
+    }
+
+    /// Starts to read the next items from the disk. Returns the length of their fields.
+    fn read_ahead(&self) -> usize {
+        let Some(tree) = &self.tree else { return 0 };
+        let deferred = self.deferred.iter().map(|(item, _)| item);
+        let unsent =
+            deferred.chain(self.items.block.as_slice()).chain(self.items.later.iter().flatten());
+        let count = tree.read_ahead_versions(unsent.clone().map(|item| item.revision));
+        unsent.take(count).map(|item| field_len(item.size)).sum()
+    }
+
+    /// Like [`Items::fill`], but does not read ahead.
+    fn append(&mut self, out: &mut BytesMut, target: usize) -> io::Result<()> {
         if let Some(begun) = &mut self.begun {
             put_part(begun, out, target);
             if !begun.is_empty() {

@@ -13,6 +13,8 @@ use super::revision::REVISION_LEN;
 /// If the next revision to read is closer than this to the previous one, it is read with the cursor. Such revisions are
 /// mostly under the same B+tree branch, where a cursor is faster than a new search.
 const CURSOR_DISTANCE_MAX: u64 = 128;
+/// The most versions of a response that are requested from the disk together.
+const VERSIONS_AHEAD_MAX: usize = 1024;
 
 /// A callback for stored changes: the revision, whether it is a tombstone, the key in the bucket, and the value.
 pub(super) type Visit<'v> = &'v mut dyn FnMut(Revision, bool, &[u8], &[u8]) -> ControlFlow<()>;
@@ -53,6 +55,18 @@ impl Tree {
     /// Sets whether reads wait for the disk.
     pub fn set_paging(&mut self, paging: Paging) {
         self.0.set_paging(paging);
+    }
+
+    /// Returns whether reads wait for the disk.
+    pub fn paging(&self) -> Paging {
+        self.0.paging()
+    }
+
+    /// Starts to read the first of these versions from the disk. Returns their number, which is at
+    /// least one unless there are no versions.
+    pub fn read_ahead_versions(&self, revisions: impl Iterator<Item = Revision>) -> usize {
+        let keys: Vec<_> = revisions.take(VERSIONS_AHEAD_MAX).map(|at| at.encode()).collect();
+        self.0.read_ahead_keys(Bucket::Key, &keys)
     }
 
     /// Starts to read about `bytes` of changes from the disk, from a revision on.

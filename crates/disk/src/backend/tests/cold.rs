@@ -52,11 +52,7 @@ fn read_ahead_fetches_the_next_leaves_and_no_more() {
     let disk = MemDisk::new();
     let bolt = filled(&disk);
     disk.evict();
-    // Only the second round knows the length of the last leaf of each run, whose header is then
-    // cached.
-    for _ in 0..2 {
-        bolt.snapshot().read_ahead(Bucket::Key, &500_u32.to_be_bytes(), 3 << 20).unwrap();
-    }
+    bolt.snapshot().read_ahead(Bucket::Key, &500_u32.to_be_bytes(), 3 << 20).unwrap();
     assert!((500..850).all(|row| is_cached(&bolt, row)));
     assert!(!is_cached(&bolt, 490) && !is_cached(&bolt, 1150));
 }
@@ -84,4 +80,80 @@ fn a_copy_of_the_file_fetches_a_few_megabytes_ahead() {
     }
     let ahead = disk.fetched_bytes() as u64 - at;
     assert!((1 << 20..4 << 20).contains(&ahead), "{ahead}");
+}
+
+/// Returns a database whose leaves of `value_bytes` are not in key order in the file, and have free
+/// pages between them.
+fn aged(disk: &MemDisk, value_bytes: usize) -> Arc<Bolt> {
+    let bolt = open(disk);
+    for round in 0..20 {
+        let mut batch = Batch::new();
+        for row in (0..ROWS).filter(|row| round == 0 || row * 7919 % 23 == round) {
+            batch.put(Bucket::Key, row.to_be_bytes(), Bytes::from(vec![1; value_bytes]));
+        }
+        bolt.commit(&mut batch).unwrap();
+    }
+    bolt
+}
+
+#[test]
+fn a_cursor_requests_the_next_leaves_in_its_direction() {
+    let disk = MemDisk::new();
+    let bolt = filled(&disk);
+    let snapshot = bolt.snapshot();
+    for (is_forward, ahead, behind, far) in [(true, 1450, 990, 1999), (false, 550, 1010, 0)] {
+        disk.evict();
+        let mut cursor = snapshot.cursor(Bucket::Key).unwrap();
+        cursor.seek(&1000_u32.to_be_bytes()).unwrap();
+        for step in 0..400 {
+            if is_forward { cursor.next() } else { cursor.prev() }.unwrap();
+            assert!(step > 3 || disk.fetched_bytes() < 100_000, "a short scan reads little");
+        }
+        assert!(is_cached(&bolt, ahead) && !is_cached(&bolt, behind) && !is_cached(&bolt, far));
+    }
+}
+
+#[test]
+fn a_scan_of_an_open_database_fetches_no_free_page() {
+    let disk = MemDisk::new();
+    let bolt = aged(&disk, VALUE_BYTES);
+    let snapshot = bolt.snapshot();
+    disk.evict();
+    let in_use = snapshot.check().unwrap().in_use;
+    assert!(in_use < snapshot.size());
+    assert_eq!(disk.fetched_bytes() as u64, in_use - 2 * 4096, "all but the meta pages");
+}
+
+#[test]
+fn a_start_fetches_small_leaves_in_blocks_only_if_they_stay_cached() {
+    let disk = MemDisk::new();
+    let size = aged(&disk, 3000).size() as usize;
+    disk.evict();
+    drop(open(&disk));
+    assert!(disk.fetches() < ROWS as usize / 10, "{}", disk.fetches());
+
+    // The page cache loses everything whenever it has 3 MiB.
+    disk.evict();
+    let mut fetched = 0;
+    let mut evict = |_: &[u8], _: &[u8]| {
+        if disk.fetched_bytes() > 3 << 20 {
+            fetched += disk.fetched_bytes();
+            disk.evict();
+        }
+    };
+    Bolt::open_reading(Arc::new(disk.clone()), db(), OPTIONS, &mut evict).unwrap();
+    fetched += disk.fetched_bytes();
+    assert!((size / 2..2 * size).contains(&fetched), "{fetched} of {size}");
+}
+
+#[test]
+fn read_ahead_for_keys_fetches_only_their_leaves_up_to_a_limit() {
+    let disk = MemDisk::new();
+    let bolt = filled(&disk);
+    disk.evict();
+    let rows: Vec<u32> = (0..ROWS).step_by(10).collect();
+    let keys: Vec<_> = rows.iter().map(|row| row.to_be_bytes()).collect();
+    let count = bolt.snapshot().read_ahead_keys(Bucket::Key, &keys);
+    assert!(count > AT_ONCE && rows[..count].iter().all(|row| is_cached(&bolt, *row)));
+    assert!(!is_cached(&bolt, 5) && !is_cached(&bolt, rows[count]));
 }

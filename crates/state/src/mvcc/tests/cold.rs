@@ -49,6 +49,17 @@ fn a_reply_stops_at_a_cold_page_and_goes_on_from_there() {
 }
 
 #[test]
+fn a_cold_reply_requests_the_values_of_its_next_pieces() {
+    let world = filled(1);
+    world.disk.evict();
+    let mut reply = world.store.range(&all()).unwrap();
+    let mut out = BytesMut::new();
+    reply.fill(&mut out, 1000).unwrap();
+    reply.fill_cached(&mut out, 30_000).unwrap();
+    assert!(world.disk.fetched_bytes() < 1 << 20);
+}
+
+#[test]
 fn a_cold_transaction_or_chunk_is_refused_and_counted_once_when_it_is_repeated() {
     let world = filled(1);
     let range = request_op::Request::RequestRange(RangeRequest { limit: 5, ..all() });
