@@ -5,6 +5,8 @@ package interop
 import (
 	"fmt"
 	"slices"
+	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -80,4 +82,29 @@ func upgradeWithReplicas(t *testing.T, tlsFlags []string, membersFirst bool) {
 	}
 	load.end(t, replicas)
 	(&cluster{members: order}).agree(t)
+}
+
+// Each link of the chain joins two releases. A burst of many windows ends only if each source confirms all proposals.
+func TestReplicasOfTwoReleasesForwardABurst(t *testing.T) {
+	if programs[releasedEtch] == "" {
+		t.Skip("ETCH_RELEASED_BIN names no earlier etch")
+	}
+	t.Parallel()
+	c := runCluster(t, []string{releasedEtch}, sourceFlags...)
+	source := c.peers[0]
+	for i, program := range []string{"etch", releasedEtch, "etch"} {
+		r := newReplica(t, fmt.Sprint("r", i), []string{source})
+		r.Program, source = program, r.feed
+		r.Start(t)
+		client, value := newClient(t, r.Server), strings.Repeat("v", 20_000)
+		var puts sync.WaitGroup
+		for range 100 {
+			puts.Go(func() {
+				if err := putWithin(client, patience, "key", value); err != nil {
+					t.Errorf("a put at replica %d: %v", i, err)
+				}
+			})
+		}
+		puts.Wait()
+	}
 }

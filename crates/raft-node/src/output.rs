@@ -149,6 +149,8 @@ pub enum Note {
     ReadsWait(u64),
     /// Reads got no read index within this timeout, in milliseconds.
     ReadsTimedOut(u64),
+    /// This source has dropped this many proposals of its replicas since the last such note.
+    ReplicaProposalsDropped(replica::DropReason, u64),
     /// A raft snapshot at this index is on disk.
     SnapshotSaved(u64),
     /// The leader's snapshot at this index is installed.

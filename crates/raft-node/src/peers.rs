@@ -9,6 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 use crate::Caller;
 use crate::node::Node;
 use crate::output::{Note, Role};
+use crate::parts::Arrival;
 use crate::parts::Connection;
 use crate::policy::ack_filter::Ack;
 use crate::reads::{PeerRead, Requester};
@@ -42,7 +43,9 @@ impl<T: Caller> Node<T> {
             // Drop a read-index request if this member does not lead. The sender retries with the
             // current leader.
             MessageType::MsgReadIndex => {}
-            MessageType::MsgPropose => self.take_proposals(message, self.now_ms),
+            MessageType::MsgPropose => {
+                self.take_proposals(message, Arrival::from_member(self.now_ms))
+            }
             _ if self.is_premature_vote(&message) => {}
             MessageType::MsgRequestVote => {
                 self.yield_if_split(&message);

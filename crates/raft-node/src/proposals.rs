@@ -18,7 +18,8 @@ use raft::eraftpb::{Entry, EntryType, Message};
 use crate::convert;
 use crate::node::Node;
 use crate::observer;
-use crate::parts::{Backlog, Origin, Queued};
+use crate::parts::{Arrival, Backlog, Origin, Queued};
+use crate::replica::DropReason;
 use crate::tuning::{
     BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, LATE_RESULT_TIMEOUT_MS, PENDING_PROPOSALS_MAX,
     UNCOMMITTED_BYTES_MAX,
@@ -106,15 +107,16 @@ impl<T: Caller> Node<T> {
     }
 
     /// Queues the proposals that another member or a replica has forwarded. Those beyond the limits are dropped.
-    pub(crate) fn take_proposals(&mut self, mut proposal: Message, arrived_ms: u64) {
-        if self.proposals.forwarded_bytes() >= self.memory.proposals() {
-            return;
-        }
+    pub(crate) fn take_proposals(&mut self, mut proposal: Message, arrival: Arrival) {
         let bound_to = Some(proposal.term).filter(|term| *term != 0);
-        let origin = Origin::Peer { arrived_ms, term: self.raft.term(), bound_to };
-        let room = PENDING_PROPOSALS_MAX.saturating_sub(self.proposals.len());
-        for entry in proposal.take_entries().into_iter().take(room) {
-            self.proposals.push(origin, entry);
+        let origin = Origin::Peer { arrival, term: self.raft.term(), bound_to };
+        let has_memory = self.proposals.forwarded_bytes() < self.memory.proposals();
+        for entry in proposal.take_entries() {
+            if has_memory && self.proposals.len() < PENDING_PROPOSALS_MAX {
+                self.proposals.push(origin, entry);
+            } else {
+                self.feeds.count_drop(arrival, DropReason::QueueFull);
+            }
         }
     }
 
@@ -155,7 +157,10 @@ impl<T: Caller> Node<T> {
                     self.bind(id, &entry, proposal_term)
                 }
                 // invariant I19: the sender proposes the request again in a later term.
-                Origin::Peer { bound_to: Some(term), .. } if !self.may_submit_in(term) => continue,
+                Origin::Peer { arrival, bound_to: Some(term), .. } if !self.may_submit_in(term) => {
+                    self.feeds.count_drop(arrival, DropReason::OtherTerm);
+                    continue;
+                }
                 Origin::Peer { bound_to, .. } => bound_to,
                 Origin::Node { .. } => None,
             };
@@ -249,13 +254,20 @@ impl<T: Caller> Node<T> {
                 as_leader_of.is_none_or(leads_in)
             }
             // This member cannot know whether the call has ended. While it leads, the proposal cannot overtake a newer
-            // write. An unbound proposal is forwarded to the next leader only within an election timeout, so that a
-            // transfer loses no write.
-            Origin::Peer { arrived_ms, term, .. } => {
-                let config = &self.config;
-                let timeout_ms =
-                    if leads_in(term) { config.request_timeout_ms } else { config.election_ms };
-                self.now_ms < arrived_ms + timeout_ms
+            // write. Otherwise the proposal may be late by an election timeout, so that a transfer of the leadership
+            // loses no write.
+            Origin::Peer { arrival, term, .. } => {
+                let age_ms = self.now_ms.saturating_sub(arrival.due_ms);
+                let is_late = age_ms >= arrival.transfer_ms + self.config.election_ms;
+                let why = if is_late && !leads_in(term) {
+                    DropReason::Late
+                } else if age_ms >= self.config.request_timeout_ms {
+                    DropReason::TimedOut
+                } else {
+                    return true;
+                };
+                self.feeds.count_drop(arrival, why);
+                false
             }
         }
     }
@@ -265,6 +277,12 @@ impl<T: Caller> Node<T> {
         let mut proposals = mem::take(&mut self.proposals);
         proposals.retain(|origin| self.retain(origin));
         self.proposals = proposals;
+        // At a relay, the wait for room in the window is a part of the transfer. The time is counted in ticks, so
+        // that a pause of this process still counts as lateness.
+        if self.follower.as_ref().is_some_and(|follower| !follower.has_room()) && self.can_forward()
+        {
+            self.proposals.add_transfer_time(self.config.heartbeat_ms);
+        }
         let now = self.now_ms;
         let timeout_ms = self.config.request_timeout_ms;
         let mut late = Vec::new();

@@ -102,6 +102,8 @@ pub const FEED_RETENTION_MS: u64 = 10_000;
 /// A replica sends no proposals while this many bytes of proposals are unacknowledged. Further
 /// proposals wait in its queue, where they are dropped when their calls end, and not in a socket.
 pub const FEED_PROPOSAL_BYTES_MAX: usize = 256 << 10;
+/// A source logs the proposals that it has dropped at most once in this time.
+pub const FEED_DROP_REPORT_INTERVAL_MS: u64 = 10_000;
 /// The maximum number of a replica's confirmed read indexes that wait to be applied on the source.
 pub const FEED_READS_MAX: usize = 64;
 /// A read replica acknowledges new entries once per tick, or as soon as it has received this many

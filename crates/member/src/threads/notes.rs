@@ -68,6 +68,9 @@ pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
                 "timeout" => timeout,
             );
         }
+        Note::ReplicaProposalsDropped(why, count) => {
+            log_warn!(log, "dropped proposals of replicas", "count" => *count, "reason" => why.text());
+        }
         Note::SnapshotSaved(index) => {
             log_info!(log, "noted snapshot in WAL", "snapshot-index" => *index);
         }

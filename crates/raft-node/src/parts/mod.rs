@@ -22,7 +22,7 @@ pub(crate) use self::leadership::Leadership;
 pub(crate) use self::lease_changes::LeaseChanges;
 pub(crate) use self::membership::Membership;
 pub(crate) use self::outbox::Outbox;
-pub(crate) use self::proposal_queue::{Origin, ProposalQueue, Queued};
+pub(crate) use self::proposal_queue::{Arrival, Origin, ProposalQueue, Queued};
 pub(crate) use self::timer::Timers;
 pub(crate) use self::tree_commits::TreeCommits;
 pub(crate) use self::version_publisher::VersionPublisher;

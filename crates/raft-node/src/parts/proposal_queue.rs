@@ -1,6 +1,6 @@
 //! The queue of proposals that raft has not seen yet.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use raft::eraftpb::Entry;
 
@@ -11,12 +11,6 @@ pub(crate) struct Queued {
     pub entry: Entry,
 }
 
-impl Queued {
-    fn forwarded_bytes(&self) -> usize {
-        if matches!(self.origin, Origin::Peer { .. }) { self.entry.data.len() } else { 0 }
-    }
-}
-
 /// Who has made a proposal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Origin {
@@ -25,16 +19,67 @@ pub(crate) enum Origin {
     /// This member itself. A proposal that it made as the leader is valid only while it still leads
     /// in the term `as_leader_of`.
     Node { as_leader_of: Option<u64> },
-    /// Another member or a replica, whose message arrived at this time and in this term. If the
-    /// sender has bound the proposal to a term, it may enter the log only in the term `bound_to`.
-    Peer { arrived_ms: u64, term: u64, bound_to: Option<u64> },
+    /// Another member or a replica, whose message arrived in this term. If the sender has bound the
+    /// proposal to a term, it may enter the log only in the term `bound_to`.
+    Peer { arrival: Arrival, term: u64, bound_to: Option<u64> },
+}
+
+/// How a proposal of another member or of a replica has reached this node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    /// The replica's link, or `None` for a member.
+    pub link: Option<u64>,
+    /// The time at which the proposal would have arrived without any delay.
+    pub due_ms: u64,
+    /// The part of the time since `due_ms` in which the proposal was in transfer, or waited for
+    /// the transfers of earlier proposals. The rest of that time counts as lateness.
+    pub transfer_ms: u64,
+}
+
+impl Arrival {
+    /// The arrival of a member's proposal.
+    pub fn from_member(now_ms: u64) -> Self {
+        Self { link: None, due_ms: now_ms, transfer_ms: 0 }
+    }
+}
+
+/// The sizes of the queued proposals that other members or replicas have forwarded.
+#[derive(Debug, Default)]
+struct ForwardedBytes {
+    total: usize,
+    by_link: BTreeMap<u64, usize>,
+}
+
+impl ForwardedBytes {
+    fn add(&mut self, queued: &Queued) {
+        let Origin::Peer { arrival, .. } = queued.origin else { return };
+        let bytes = queued.entry.data.len();
+        self.total += bytes;
+        if let Some(link) = arrival.link.filter(|_| bytes > 0) {
+            *self.by_link.entry(link).or_default() += bytes;
+        }
+    }
+
+    fn remove(&mut self, queued: &Queued) {
+        let Origin::Peer { arrival, .. } = queued.origin else { return };
+        let bytes = queued.entry.data.len();
+        self.total -= bytes;
+        if let Some(link) = arrival.link
+            && let Some(of_link) = self.by_link.get_mut(&link)
+        {
+            *of_link -= bytes;
+            if *of_link == 0 {
+                self.by_link.remove(&link);
+            }
+        }
+    }
 }
 
 /// The proposals, in the order in which they are given to raft.
 #[derive(Debug, Default)]
 pub(crate) struct ProposalQueue {
     queue: VecDeque<Queued>,
-    forwarded_bytes: usize,
+    forwarded: ForwardedBytes,
 }
 
 impl ProposalQueue {
@@ -48,7 +93,21 @@ impl ProposalQueue {
 
     /// Bytes of the queued proposals that other members or replicas have forwarded.
     pub fn forwarded_bytes(&self) -> usize {
-        self.forwarded_bytes
+        self.forwarded.total
+    }
+
+    /// Bytes of the queued proposals of the replica on `link`.
+    pub fn bytes_of_link(&self, link: u64) -> usize {
+        self.forwarded.by_link.get(&link).copied().unwrap_or(0)
+    }
+
+    /// Adds to the [`Arrival::transfer_ms`] of all forwarded proposals.
+    pub fn add_transfer_time(&mut self, ms: u64) {
+        for queued in &mut self.queue {
+            if let Origin::Peer { arrival, .. } = &mut queued.origin {
+                arrival.transfer_ms += ms;
+            }
+        }
     }
 
     /// Whether this member made the first proposal in its role as the leader.
@@ -60,14 +119,14 @@ impl ProposalQueue {
     #[inline]
     pub fn push(&mut self, origin: Origin, entry: Entry) {
         let queued = Queued { origin, entry };
-        self.forwarded_bytes += queued.forwarded_bytes();
+        self.forwarded.add(&queued);
         self.queue.push_back(queued);
     }
 
     /// Takes the first proposal if its entry satisfies `may_leave`.
     pub fn pop_if(&mut self, may_leave: impl FnOnce(&Entry) -> bool) -> Option<Queued> {
         let queued = self.queue.pop_front_if(|queued| may_leave(&queued.entry))?;
-        self.forwarded_bytes -= queued.forwarded_bytes();
+        self.forwarded.remove(&queued);
         Some(queued)
     }
 
@@ -78,7 +137,12 @@ impl ProposalQueue {
 
     /// Drops the proposals whose origin does not satisfy `keep`.
     pub fn retain(&mut self, mut keep: impl FnMut(Origin) -> bool) {
-        self.queue.retain(|queued| keep(queued.origin));
-        self.forwarded_bytes = self.queue.iter().map(Queued::forwarded_bytes).sum();
+        self.queue.retain(|queued| {
+            let is_kept = keep(queued.origin);
+            if !is_kept {
+                self.forwarded.remove(queued);
+            }
+            is_kept
+        });
     }
 }

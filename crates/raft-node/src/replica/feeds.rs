@@ -10,9 +10,12 @@ use etch_api::pb::raftpb::{self, MessageType};
 use etch_mutant::mutant;
 use etch_state::digest::Digest;
 
+use super::drops::{DropReason, Drops};
 use super::message::{End, Heartbeat, Message, Resume, hash};
 use super::transit::Transit;
 use crate::node::Node;
+use crate::output::Output;
+use crate::parts::Arrival;
 use crate::policy::send_window::SendWindow;
 use crate::reads::{PeerRead, Requester};
 use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_READS_MAX, FEED_RETENTION_MS};
@@ -28,6 +31,7 @@ pub(crate) struct Feeds {
     /// The leader, term and proposal term of the last heartbeats; `None` if heartbeats must be sent
     /// to the replicas again.
     announced: Option<(u64, u64, Option<u64>)>,
+    drops: Drops,
 }
 
 #[derive(Default)]
@@ -42,8 +46,8 @@ struct Feed {
     /// applied the index.
     reads: VecDeque<(u64, u64)>,
     transit: Transit,
-    /// Bytes of proposals since the last [`Message::Received`].
-    received: usize,
+    /// Bytes of proposals that have arrived, and that no [`Message::Received`] has confirmed yet.
+    unconfirmed: usize,
     comparisons: u64,
 }
 
@@ -88,6 +92,13 @@ impl Feeds {
             .saturating_sub(1)
     }
 
+    /// Counts a dropped proposal for the log, if the proposal is a replica's.
+    pub fn count_drop(&mut self, arrival: Arrival, why: DropReason) {
+        if arrival.link.is_some() {
+            self.drops.count(why);
+        }
+    }
+
     /// Queues the confirmed read index for the round `id` of the replica on `link`.
     pub fn confirm(&mut self, link: u64, id: &[u8], index: u64) {
         if let (Some(feed), Ok(id)) = (self.feeds.get_mut(&link), id.try_into()) {
@@ -102,7 +113,10 @@ impl<T: Caller> Node<T> {
     pub(super) fn step_replica(&mut self, link: u64, message: Message) -> Result<(), End> {
         let now_ms = self.now_ms;
         let applied = self.view.applied();
-        let feed = self.feeds.feeds.get_mut(&link).filter(|feed| feed.stage == Stage::Follows);
+        let mut feed = self.feeds.feeds.get_mut(&link).filter(|feed| feed.stage == Stage::Follows);
+        if let Some(feed) = &mut feed {
+            feed.transit.hear(now_ms, self.config.election_ms);
+        }
         match (message, feed) {
             (Message::Copy, None) => {
                 let feed = Feed { sent: applied, acknowledged: applied, ..Feed::default() };
@@ -125,11 +139,9 @@ impl<T: Caller> Node<T> {
                 let mut due_ms = feed.transit.due_ms(time_ms, now_ms);
                 let us = self.config.id;
                 mutant!(LateReplicaProposal, due_ms = now_ms);
-                feed.received += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
-                if feed.received >= FEED_PROPOSAL_BYTES_MAX / 4 {
-                    self.outbox
-                        .send_on_link(link, Message::Received(mem::take(&mut feed.received)));
-                }
+                let transfer_ms = feed.transit.transfer_ms(due_ms, now_ms);
+                let arrival = Arrival { link: Some(link), due_ms, transfer_ms };
+                feed.unconfirmed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
                 let kind = Some(MessageType::MsgProp.into());
                 let from = Some(us);
                 let to = Some(us);
@@ -138,15 +150,15 @@ impl<T: Caller> Node<T> {
                 let proposal =
                     raftpb::Message { r#type: kind, from, to, term, entries, ..<_>::default() };
                 let proposal = wire::from_peer(proposal, us);
-                self.take_proposals(proposal.map_err(|why| End::Failed(why.to_string()))?, due_ms);
+                self.take_proposals(proposal.map_err(|why| End::Failed(why.to_string()))?, arrival);
             }
             (Message::Read(id), Some(_)) => {
                 let id = Bytes::copy_from_slice(&id.to_be_bytes());
                 mutant!(ReplicaReadsUnconfirmed, self.feeds.confirm(link, &id, applied));
                 self.reads.push_peer(PeerRead { from: Requester::Replica(link), id });
             }
-            // Ignore the message. Its connection has been ended, but the driver has not closed it
-            // yet.
+            // The message is `Partial`. Or its connection has been ended, but the driver has not
+            // closed it yet.
             _ => {}
         }
         Ok(())
@@ -189,6 +201,7 @@ impl<T: Caller> Node<T> {
             comparisons: digest.is_some().into(),
             ..Feed::default()
         };
+        feed.transit.hear(self.now_ms, self.config.election_ms);
         feed.transit.due_ms(resume.time_ms, self.now_ms);
         self.feeds.feeds.insert(link, feed);
         self.feeds.announced = None;
@@ -207,6 +220,10 @@ impl<T: Caller> Node<T> {
         for link in links {
             self.end_link(link, "the source's disk hangs".into());
         }
+    }
+
+    pub(super) fn report_drops(&mut self, out: &mut Output<T>) {
+        self.feeds.drops.report(self.now_ms, &mut out.notes);
     }
 
     pub(super) fn feed_replicas(&mut self) {
@@ -243,6 +260,13 @@ impl<T: Caller> Node<T> {
                 comparisons: feed.comparisons,
                 ..heartbeat.clone()
             }));
+        }
+        // Confirm only the proposals that have left the queue, forwarded or dropped. Further
+        // proposals then wait in the replica, which knows when their calls end.
+        let left = feed.unconfirmed.saturating_sub(self.proposals.bytes_of_link(link));
+        if left >= FEED_PROPOSAL_BYTES_MAX / 4 {
+            feed.unconfirmed -= left;
+            send(Message::Received(left));
         }
         while feed.sent < applied && feed.window.has_room(self.config.peer_queue_bytes) {
             let entries = self.raft.committed_entries(feed.sent + 1..applied + 1, Some(bytes_max));

@@ -38,7 +38,7 @@ pub enum Message {
         /// The proposed entries.
         entries: Vec<Entry>,
     },
-    /// From the source: acknowledges this many more bytes of proposals.
+    /// From the source: this many more bytes of proposals have left the source's queue.
     Received(usize),
     /// From the replica: the id of a read-index round.
     Read(u64),

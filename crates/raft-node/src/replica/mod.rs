@@ -10,12 +10,14 @@
 //! Writes, locks, logins and permission checks therefore take the same paths as on a follower. Only
 //! promotions and requests about a lease's remaining time are relayed as HTTP requests.
 
+mod drops;
 mod feeds;
 mod follow;
 mod message;
 mod sources;
 mod transit;
 
+pub use self::drops::DropReason;
 pub(crate) use self::feeds::Feeds;
 pub(crate) use self::follow::Follower;
 #[cfg(test)]
@@ -55,6 +57,7 @@ impl<T: Caller> Node<T> {
         self.report_to_source();
         self.dismiss_replicas_if_disk_hangs();
         self.feed_replicas();
+        self.report_drops(out);
         self.outbox.flush_links(out);
     }
 }

@@ -11,9 +11,28 @@ pub(super) struct Transit {
     /// The lowest clock offset seen in the current measuring period of `FEED_CLOCK_TICKS`, and the
     /// ticks since the period's first message.
     period: Option<(i64, u64)>,
+    /// The time at which the replica's last bytes arrived.
+    heard_ms: u64,
+    /// The time since which the replica's bytes have arrived without a stall.
+    flowing_since_ms: u64,
 }
 
 impl Transit {
+    /// Records that a message, or a part of a message, has arrived. A silence of `stall_ms` counts
+    /// as a stall of the link or of either process.
+    pub fn hear(&mut self, now_ms: u64, stall_ms: u64) {
+        if now_ms >= self.heard_ms + stall_ms {
+            self.flowing_since_ms = now_ms;
+        }
+        self.heard_ms = now_ms;
+    }
+
+    /// Returns the part of a message's delay that is transfer time: the link has carried this
+    /// message or earlier ones, and has not stalled since.
+    pub fn transfer_ms(&self, due_ms: u64, now_ms: u64) -> u64 {
+        now_ms - due_ms.max(self.flowing_since_ms)
+    }
+
     /// Returns the local time at which a message sent at `sent_ms`, on the replica's clock, would
     /// have arrived without a delay such as a pause of this process. Also updates the estimate of
     /// the clock offset.

@@ -292,7 +292,6 @@ async fn receive(
 ) -> Result<Infallible, End> {
     loop {
         match frames::receive(from).await? {
-            Frame::Node(Message::Partial) => {}
             // Drop the proposal if the link is no longer trusted. The next heartbeat closes the
             // link and tells the replica why.
             Frame::Node(Message::Propose { .. }) if trust.check(member).is_err() => {}

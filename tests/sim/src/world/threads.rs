@@ -236,6 +236,7 @@ impl World {
                 }
                 Note::ReadsWait(_) => "long waits of reads",
                 Note::ReadsTimedOut(_) => "reads that were not confirmed",
+                Note::ReplicaProposalsDropped(..) => "reports of dropped proposals of replicas",
                 Note::SnapshotSaved(_) => "raft snapshots",
                 Note::CompactionStep(_) => "steps of compactions",
                 Note::Compacted(_) => "compactions finished",

@@ -3,8 +3,8 @@
 use etch_state::digest::Digest;
 
 use super::*;
-use crate::replica::{End, Heartbeat, Message as Link, Resume, hash};
-use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_RETENTION_MS};
+use crate::replica::{DropReason, End, Heartbeat, Message as Link, Resume, hash};
+use crate::tuning::{FEED_DROP_REPORT_INTERVAL_MS, FEED_PROPOSAL_BYTES_MAX, FEED_RETENTION_MS};
 
 impl World {
     /// A replica that follows a source on link 1.
@@ -35,6 +35,14 @@ impl World {
         self.link_end()
     }
 
+    fn reported_drops(&mut self) -> Vec<(DropReason, u64)> {
+        let drops = self.out.notes.drain(..).filter_map(|note| match note {
+            Note::ReplicaProposalsDropped(why, count) => Some((why, count)),
+            _ => None,
+        });
+        drops.collect()
+    }
+
     fn link_end(&mut self) -> Option<End> {
         self.out.links.drain(..).find_map(|(_, message)| match message {
             Link::End(why) => Some(why),
@@ -59,15 +67,77 @@ impl Cluster {
     }
 
     fn passes_bound_put(&mut self, age_ms: u64, bound_to: Option<u64>) -> bool {
-        let put = PutRequest { key: "key".into(), ..PutRequest::default() }.encode_to_vec();
-        let header = Header { id: 1, ..Header::default() };
-        let data = etch_api::internal::encode_entry_from(&header, RequestKind::Put, &put);
-        let entries = vec![raftpb::Entry { data: Some(data), ..Default::default() }];
+        let entries = vec![put_entry(0)];
         let before = self.members[0].revision();
         let sent_ms = self.members[2].now_ms - age_ms;
         self.members[2].hear_replica(1, Link::Propose { time_ms: sent_ms, bound_to, entries });
         self.wait(200, ALL);
         self.members[0].revision() > before
+    }
+
+    /// Lets parts of a message arrive for this long, 200 ms apart.
+    fn receive_parts(&mut self, ms: u64) {
+        for _ in 0..ms / 200 {
+            self.members[2].hear_replica(1, Link::Partial);
+            self.wait(200, ALL);
+        }
+    }
+}
+
+fn put_entry(value_bytes: usize) -> raftpb::Entry {
+    let put =
+        PutRequest { key: "key".into(), value: vec![0; value_bytes].into(), ..<_>::default() };
+    let header = Header { id: 1, ..Header::default() };
+    let data =
+        etch_api::internal::encode_entry_from(&header, RequestKind::Put, &put.encode_to_vec());
+    raftpb::Entry { data: Some(data), ..Default::default() }
+}
+
+/// A replica whose source is on link 1, and which has a replica of its own on link 2.
+struct Relay(World);
+
+impl Relay {
+    /// The relay has already forwarded one proposal, which fills its window.
+    fn with_full_window() -> Self {
+        let mut relay = Self(World::replica());
+        assert_eq!(relay.0.resume(2, relay.0.position()), None);
+        relay.propose(0);
+        assert_eq!(relay.sent(), (1, 1));
+        relay
+    }
+
+    /// Delivers a proposal of the size of the window, which was sent `age_ms` ago.
+    fn propose(&mut self, age_ms: u64) {
+        let entries = vec![put_entry(FEED_PROPOSAL_BYTES_MAX)];
+        let time_ms = self.0.now_ms - age_ms;
+        self.0.hear_replica(2, Link::Propose { time_ms, bound_to: None, entries });
+    }
+
+    /// Lets time pass, with a heartbeat of the source at each tick.
+    fn wait(&mut self, ms: u64, leader: u64) {
+        for _ in 0..ms / 100 {
+            self.0.now_ms += 100;
+            self.0.hear_replica(1, Link::Heartbeat(Heartbeat { leader, ..Heartbeat::default() }));
+        }
+    }
+
+    fn open_window(&mut self) {
+        self.0.hear_replica(1, Link::Received(put_entry(FEED_PROPOSAL_BYTES_MAX).data().len()));
+    }
+
+    /// How many proposals the relay has forwarded, and how many it has confirmed, since the last call.
+    fn sent(&mut self) -> (usize, usize) {
+        let (mut forwarded, mut confirmed) = (0, 0);
+        for sent in self.0.out.links.drain(..) {
+            match sent {
+                (1, Link::Propose { entries, .. }) => forwarded += entries.len(),
+                (2, Link::Received(bytes)) => confirmed += bytes,
+                _ => {}
+            }
+        }
+        let size = put_entry(FEED_PROPOSAL_BYTES_MAX).data().len();
+        assert_eq!(confirmed % size, 0);
+        (forwarded, confirmed / size)
     }
 }
 
@@ -133,6 +203,83 @@ fn a_paused_source_drops_the_proposals_that_waited_for_it() {
     assert!(cluster.passes_put(0));
     cluster.members[2].now_ms += 5000;
     assert_eq!([5000, 1500, 500].map(|age_ms| cluster.passes_put(age_ms)), [false, false, true]);
+}
+
+#[test]
+fn the_transfer_of_a_proposal_and_of_earlier_ones_is_no_lateness() {
+    let mut cluster = Cluster::with_replica();
+    cluster.receive_parts(3000);
+    assert_eq!([3000, 3200].map(|age_ms| cluster.passes_put(age_ms)), [true, true]);
+}
+
+#[test]
+fn a_proposal_is_dropped_if_its_transfer_stalls_or_outlasts_its_call() {
+    let mut cluster = Cluster::with_replica();
+    cluster.receive_parts(200);
+    cluster.wait(1000, ALL);
+    cluster.receive_parts(200);
+    assert!(!cluster.passes_put(1400));
+    assert!(cluster.passes_put(0));
+    let timeout_ms = config(0).request_timeout_ms;
+    cluster.receive_parts(timeout_ms);
+    assert!(!cluster.passes_put(timeout_ms));
+}
+
+#[test]
+fn a_relay_keeps_a_proposal_that_waits_for_its_window_and_confirms_it_when_it_leaves() {
+    let mut relay = Relay::with_full_window();
+    relay.propose(0);
+    relay.wait(3000, 5);
+    assert_eq!(relay.sent(), (0, 0));
+    relay.open_window();
+    assert_eq!(relay.sent(), (1, 1));
+    relay.wait(3000, 5);
+    assert_eq!((relay.sent(), relay.0.reported_drops()), ((0, 0), Vec::new()));
+}
+
+#[test]
+fn a_relay_with_a_full_window_drops_old_proposals_and_confirms_them_once() {
+    let check = |why, delay: fn(&mut Relay)| {
+        let mut relay = Relay::with_full_window();
+        delay(&mut relay);
+        relay.wait(100, 5);
+        relay.open_window();
+        relay.wait(1000, 5);
+        assert_eq!((relay.sent(), relay.0.reported_drops()), ((0, 1), vec![(why, 1)]));
+    };
+    // The window stays full.
+    check(DropReason::TimedOut, |relay| {
+        relay.propose(0);
+        relay.wait(config(0).request_timeout_ms, 5);
+    });
+    // The cluster has no leader.
+    check(DropReason::Late, |relay| {
+        relay.propose(0);
+        relay.wait(500, 0);
+        relay.wait(100, 5);
+        relay.wait(700, 0);
+    });
+    // The relay is paused.
+    check(DropReason::Late, |relay| {
+        relay.propose(0);
+        relay.0.now_ms += 2000;
+    });
+    // The proposal arrives late.
+    check(DropReason::Late, |relay| {
+        relay.wait(1500, 5);
+        relay.propose(1500);
+    });
+}
+
+#[test]
+fn a_source_reports_dropped_proposals_at_a_limited_rate() {
+    let mut relay = Relay::with_full_window();
+    relay.open_window();
+    relay.wait(1500, 5);
+    (0..3).for_each(|_| relay.propose(1500));
+    assert_eq!((relay.sent(), relay.0.reported_drops()), ((0, 3), vec![(DropReason::Late, 1)]));
+    relay.wait(FEED_DROP_REPORT_INTERVAL_MS, 5);
+    assert_eq!(relay.0.reported_drops(), [(DropReason::Late, 2)]);
 }
 
 /// invariant I13: the source cannot know whether the replica's client still waits.
