@@ -147,6 +147,7 @@ func (s *Side) stream(r *pb.RangeRequest) string {
 	for n := 0; ; n++ {
 		m, err := c.Recv()
 		if err == io.EOF {
+			omitLeases(r, merged)
 			return fmt.Sprintf("some=%v %s", n > 0, text(merged))
 		}
 		if err != nil {

@@ -67,7 +67,18 @@ func rank(q *pb.RangeRequest, a, b *mvccpb.KeyValue) int {
 	return bytes.Compare(a.Key, b.Key)
 }
 
+// omitLeases removes the leases that etcd 3.7.5 omits from a keys-only response (22209). TestKeysOnlyHasLeases compares
+// them with etcd 3.5 and 3.6.
+func omitLeases(q *pb.RangeRequest, r *pb.RangeResponse) {
+	if q.KeysOnly && q.SortTarget != pb.RangeRequest_VALUE {
+		for _, kv := range r.Kvs {
+			kv.Lease = 0
+		}
+	}
+}
+
 func canonicalRange(q *pb.RangeRequest, r *pb.RangeResponse) {
+	omitLeases(q, r)
 	if q.SortTarget == pb.RangeRequest_KEY {
 		return
 	}

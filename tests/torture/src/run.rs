@@ -291,7 +291,7 @@ fn populate(
             Profile::Kubernetes => clients.spawn(kube::run(client, cache.clone(), nth % 2 == 0)),
             Profile::Append => clients.spawn(lists::run(client)),
             Profile::Lock => clients.spawn(locks::run(client, Arc::clone(&shared))),
-            profile => clients.spawn(traffic::run(client, profile)),
+            profile => clients.spawn(traffic::run(client, profile, !plan.etcds.is_empty())),
         };
     }
     clients.spawn(traffic::compact(Client::new(world, rng.fork())));

@@ -96,12 +96,13 @@ const LARGE: &[(RequestKind, u64)] = &[
 struct Worker {
     client: Client,
     large: bool,
+    has_etcd: bool,
     last_revision: i64,
     lease: i64,
 }
 
-/// Sends requests until the load phase ends.
-pub async fn run(client: Client, profile: Profile) {
+/// Sends requests until the load phase ends. `has_etcd` says whether a real etcd may answer.
+pub async fn run(client: Client, profile: Profile, has_etcd: bool) {
     let choices = match profile {
         Profile::Put => PUT,
         Profile::Large => LARGE,
@@ -109,7 +110,7 @@ pub async fn run(client: Client, profile: Profile) {
         _ => PUT_DELETE_LEASE,
     };
     let large = profile == Profile::Large;
-    let mut worker = Worker { client, large, last_revision: 0, lease: 0 };
+    let mut worker = Worker { client, large, has_etcd, last_revision: 0, lease: 0 };
     let mut well = true;
     while worker.client.world.loading() {
         // After a failed request, read until a read succeeds. This limits consecutive writes of
@@ -152,7 +153,7 @@ impl Worker {
             RequestKind::List => Request::Range(ask::list(PREFIX, 0)),
             RequestKind::StaleGet => Request::Range(ask::get(&key(rng), at)),
             RequestKind::StaleList => Request::Range(ask::list(PREFIX, at)),
-            RequestKind::Narrow => Request::Range(narrow(rng, at)),
+            RequestKind::Narrow => Request::Range(narrow(rng, at, self.has_etcd)),
             RequestKind::PutOption => Request::Put(put_option(rng, value())),
             RequestKind::Delete => {
                 let prev_kv = rng.percent(50);
@@ -239,11 +240,17 @@ fn key(rng: &mut Rng) -> String {
 
 /// Builds a read of all workload keys with one random option, such as a limit or a sort order. Half of the
 /// reads are at revision `at`, and the others at the newest revision.
-fn narrow(rng: &mut Rng, at: i64) -> pb::RangeRequest {
+fn narrow(rng: &mut Rng, at: i64, has_etcd: bool) -> pb::RangeRequest {
     let mut range = ask::list(PREFIX, if rng.percent(50) { at } else { 0 });
     match rng.between(0, 6) {
         0 => range.limit = rng.around(1, 5),
-        1 => range.keys_only = true,
+        1 => {
+            range.keys_only = true;
+            // etcd 3.7.5 omits the leases unless it sorts by value (its issue 22209).
+            if has_etcd {
+                range.sort_target = pb::range_request::SortTarget::Value.into();
+            }
+        }
         2 => range.count_only = true,
         3 => range.min_mod_revision = at - rng.around(0, 20),
         4 => range.max_create_revision = at - rng.around(0, 20),

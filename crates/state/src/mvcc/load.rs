@@ -109,7 +109,9 @@ impl Rows {
         let (revision, tombstone) = revision_of(key)?;
         let kv = KeyValue::decode(value).ok_or_else(|| corrupt(revision, "is damaged"))?;
         self.last = revision.main;
-        if kv.modified == 0 && !tombstone && !kv.key.is_empty() && kv.value.is_empty() {
+        let is_unknown =
+            kv.modified == 0 && !tombstone && !kv.key.is_empty() && kv.value.is_empty();
+        if is_unknown {
             self.unknown.insert(revision, Bytes::copy_from_slice(kv.key));
         }
         note_lease(&mut self.leases, &kv, tombstone);
@@ -117,7 +119,9 @@ impl Rows {
         let version = kv.version;
         let size = value.len() as u32;
         let hash = if tombstone { 0 } else { kv.row_hash() };
-        self.builder.push(kv.key, Restored { revision, tombstone, created, version, size, hash });
+        let has_lease = kv.lease != 0 || is_unknown;
+        let change = Restored { revision, tombstone, created, version, size, hash, has_lease };
+        self.builder.push(kv.key, change);
         Ok(())
     }
 }

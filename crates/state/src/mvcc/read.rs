@@ -29,6 +29,11 @@ const INLINE_WORK_MAX: usize = 128 * super::WALK;
 pub(super) const VALUE_COST_FACTOR: usize = 20;
 const BYTES_PER_KEY: usize = 64;
 
+/// The work of reading a stored version of this length, in visited keys.
+pub(super) fn value_cost(len: usize) -> usize {
+    VALUE_COST_FACTOR + len / BYTES_PER_KEY
+}
+
 /// Called between the steps of a long read. If it returns true, the read fails with the kind `Interrupted`.
 pub type IsCanceled<'a> = &'a dyn Fn() -> bool;
 
@@ -154,7 +159,7 @@ impl View for Pinned<'_> {
     }
     fn value(&self, version: Revision) -> io::Result<Bytes> {
         let value = self.store.value(version, self.reading.paging())?;
-        self.add_work(VALUE_COST_FACTOR + value.len() / BYTES_PER_KEY);
+        self.add_work(value_cost(value.len()));
         Ok(value)
     }
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {

@@ -4,6 +4,8 @@
 pub const REVISION_LEN: usize = 17;
 /// Length of the key of a tombstone: a revision key and `t`.
 pub const TOMBSTONE_LEN: usize = 18;
+/// The exclusive upper bound of sub revisions. The index keeps flags in the bits above.
+pub(super) const SUB_END: i64 = 1 << 30;
 
 /// The position of one change: `main` counts transactions, `sub` the changes inside one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,7 +52,7 @@ impl Revision {
         let main = i64::from_be_bytes(key[..8].try_into().ok()?);
         let sub = i64::from_be_bytes(key[9..REVISION_LEN].try_into().ok()?);
         // Numbers outside these ranges are never written, so they indicate a damaged file.
-        let sound = (0..i64::MAX).contains(&main) && (0..1 << 31).contains(&sub);
+        let sound = (0..i64::MAX).contains(&main) && (0..SUB_END).contains(&sub);
         sound.then_some((Self { main, sub }, tombstone))
     }
 }

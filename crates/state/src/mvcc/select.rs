@@ -15,8 +15,9 @@ use etch_api::range::KeyRange;
 
 use super::Revision;
 use super::index::{Version, Walked};
+use super::keys_only::{KeyBlock, KeyList};
 use super::read::{VALUE_COST_FACTOR, View};
-use super::reply::{field_head, field_len};
+use super::reply::field_len;
 use super::store::WALK;
 use super::value::KeyValue;
 
@@ -45,12 +46,14 @@ pub(crate) struct Query<'a> {
     pub counts_all: bool,
     /// The maximum number of keys visited per step.
     pub step: usize,
+    /// Whether only an upper bound of the response's length is wanted, for which no lease is read.
+    pub is_estimate: bool,
 }
 
 impl<'a> Query<'a> {
     /// The query for a request's whole response.
     pub fn new(request: &'a RangeRequest, range: &'a KeyRange, at: i64) -> Self {
-        Self { request, range, at, counts_all: true, step: WALK }
+        Self { request, range, at, counts_all: true, step: WALK, is_estimate: false }
     }
 
     /// How many keys the answer may have.
@@ -78,6 +81,24 @@ impl<'a> Query<'a> {
     /// Whether the answer has another order than the index.
     fn sorts(&self) -> bool {
         self.target() != SortTarget::Key || self.is_descending()
+    }
+
+    /// The `KeyValue` of a keys-only response, from the index alone. `None` if the version's lease must be read.
+    fn only_key<'k>(&self, version: &Version, key: &'k [u8]) -> Option<KeyValue<'k>> {
+        let lease = match (version.has_lease, self.is_estimate) {
+            (false, _) => 0,
+            // No ID has a longer encoding.
+            (true, true) => -1,
+            (true, false) => return None,
+        };
+        Some(KeyValue {
+            key,
+            created: version.created,
+            modified: version.modified.main,
+            version: version.version,
+            value: b"",
+            lease,
+        })
     }
 }
 
@@ -119,8 +140,8 @@ enum Rank {
 struct Ranked {
     rank: Rank,
     item: Item,
-    /// The encoded `KeyValue`, for a keys-only response.
-    kv: Bytes,
+    /// The encoded `KeyValue`, for a keys-only response. `None` if the version's lease must be read.
+    kv: Option<Bytes>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,7 +152,8 @@ enum Phase {
     Count,
     /// The sorted lists of versions that the earlier steps produced are being merged into the response order.
     Merge,
-    Done,
+    /// All versions are selected. A keys-only response may still have to read leases.
+    Selected,
 }
 
 /// The versions selected so far. Each step adds a block, so a long list is never reallocated, and is freed as it is
@@ -155,7 +177,7 @@ pub(crate) struct Selection {
     /// The versions, unless the response is keys-only.
     pub items: VecDeque<Vec<Item>>,
     /// The `kvs` fields of a keys-only response.
-    pub keys: VecDeque<Bytes>,
+    pub keys: KeyList,
     /// How many `kvs` there are, and how many bytes their fields take.
     pub kvs: usize,
     pub kvs_len: usize,
@@ -169,27 +191,19 @@ pub(crate) struct Selection {
 /// The part of the response that one step adds.
 struct Block {
     items: Vec<Item>,
-    keys: BytesMut,
+    keys: KeyBlock,
     kvs: usize,
     len: usize,
 }
 
 impl Block {
     fn with_capacity(room: usize) -> Self {
-        Self { items: Vec::with_capacity(room), keys: BytesMut::new(), kvs: 0, len: 0 }
+        Self { items: Vec::with_capacity(room), keys: KeyBlock::default(), kvs: 0, len: 0 }
     }
 
     fn add(&mut self, item: Item) {
         self.items.push(item);
-        self.kvs += 1;
         self.len += field_len(item.size);
-    }
-
-    /// Adds a `KeyValue` as it is to be sent.
-    fn add_key(&mut self, len: usize, encode: impl FnOnce(&mut BytesMut)) {
-        field_head(len, &mut self.keys);
-        encode(&mut self.keys);
-        self.kvs += 1;
     }
 }
 
@@ -208,7 +222,7 @@ impl Selection {
             runs: Vec::new(),
             heads: BinaryHeap::new(),
             items: VecDeque::new(),
-            keys: VecDeque::new(),
+            keys: KeyList::default(),
             kvs: 0,
             kvs_len: 0,
             more: false,
@@ -233,9 +247,10 @@ impl Selection {
             Phase::Find => self.find(view, query)?,
             Phase::Count => self.count(view, query),
             Phase::Merge => self.merge(query),
-            Phase::Done => Phase::Done,
+            Phase::Selected => Phase::Selected,
         };
-        Ok(self.phase != Phase::Done)
+        Ok(self.phase != Phase::Selected
+            || self.keys.fill_gaps(view, query.step, &mut self.kvs_len)?)
     }
 
     /// Returns the number of keys for which to preallocate memory in a step that visits up to `step` keys.
@@ -265,11 +280,13 @@ impl Selection {
                     // A key beyond the limit is visited only to set `more`.
                     if passed <= limit {
                         *last = Some(version.into());
-                        if keys_only {
-                            let kv = only_key(version, key);
-                            block.add_key(kv.encoded_len(), |out| kv.encode(out));
-                        } else {
+                        block.kvs += 1;
+                        if !keys_only {
                             block.add(version.into());
+                        } else if let Some(kv) = query.only_key(version, key) {
+                            block.keys.add(&kv);
+                        } else {
+                            block.keys.add_gap(version.modified);
                         }
                     }
                 }
@@ -305,8 +322,8 @@ impl Selection {
                     SortTarget::Key | SortTarget::Value => count as i64,
                 };
                 let kv = match query.request.keys_only && !by_value {
-                    true => encoded(&only_key(version, key)),
-                    false => Bytes::new(),
+                    true => query.only_key(version, key).as_ref().map(encoded),
+                    false => None,
                 };
                 let rank = Rank::Number(if descending { !number } else { number });
                 run.push(Ranked { rank, item: version.into(), kv });
@@ -361,7 +378,7 @@ impl Selection {
     /// The next phase after collecting and counting. A single run is merged at once.
     fn counted(&mut self, query: Query<'_>) -> Phase {
         match self.runs.len() {
-            0 => Phase::Done,
+            0 => Phase::Selected,
             1 => self.merge(query),
             _ => Phase::Merge,
         }
@@ -383,13 +400,15 @@ impl Selection {
                 None => drop(PeekMut::pop(head)),
             }
             self.last = Some(ranked.item);
-            match query.request.keys_only {
-                true => block.add_key(ranked.kv.len(), |out| out.extend_from_slice(&ranked.kv)),
-                false => block.add(ranked.item),
+            block.kvs += 1;
+            match ranked.kv {
+                Some(kv) => block.keys.add_encoded(&kv),
+                None if query.request.keys_only => block.keys.add_gap(ranked.item.revision),
+                None => block.add(ranked.item),
             }
         }
         self.add(block);
-        if most == left { Phase::Done } else { Phase::Merge }
+        if most == left { Phase::Selected } else { Phase::Merge }
     }
 
     fn add(&mut self, block: Block) {
@@ -398,9 +417,7 @@ impl Selection {
         if !block.items.is_empty() {
             self.items.push_back(block.items);
         }
-        if !block.keys.is_empty() {
-            self.keys.push_back(block.keys.freeze());
-        }
+        self.keys.push(block.keys);
     }
 
     /// Appends the `kvs` fields.
@@ -411,7 +428,7 @@ impl Selection {
             }
             view.encode(items, out)?;
         }
-        self.keys.iter().for_each(|keys| out.extend_from_slice(keys));
+        self.keys.blocks.iter().for_each(|keys| out.extend_from_slice(keys));
         Ok(())
     }
 }
@@ -432,24 +449,13 @@ impl Ranked {
         })?;
         let value = stored.slice_ref(kv.value);
         if query.request.keys_only {
-            self.kv = encoded(&KeyValue { value: b"", ..kv });
+            self.kv = Some(encoded(&KeyValue { value: b"", ..kv }));
         }
         self.rank = match query.is_descending() {
             true => Rank::Descending(Reverse(value)),
             false => Rank::Value(value),
         };
         Ok(())
-    }
-}
-
-/// The `KeyValue` that the index alone can give: no value, no lease.
-fn only_key<'a>(version: &Version, key: &'a [u8]) -> KeyValue<'a> {
-    KeyValue {
-        key,
-        created: version.created,
-        modified: version.modified.main,
-        version: version.version,
-        ..KeyValue::default()
     }
 }
 

@@ -20,6 +20,7 @@ mod file_scans;
 mod hashes;
 mod history;
 mod holds;
+mod keys_only;
 mod pace;
 mod scattered;
 mod slow;
@@ -110,9 +111,6 @@ impl Model {
         if request.keys_only {
             for kv in &mut kvs {
                 kv.value = Bytes::new();
-                if request.sort_target != 4 {
-                    kv.lease = 0;
-                }
             }
         }
         RangeResponse { kvs, more, count, ..RangeResponse::default() }

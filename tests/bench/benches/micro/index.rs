@@ -19,7 +19,7 @@ fn filled(rounds: u64) -> (Index, i64) {
     for _ in 0..rounds {
         for number in 0..KEYS {
             revision += 1;
-            index.put(&key(number), Revision::new(revision, 0), |_| (SIZE, 0));
+            index.put(&key(number), Revision::new(revision, 0), false, |_| (SIZE, 0));
         }
     }
     (index, revision)
@@ -55,7 +55,7 @@ pub fn all(c: &mut Criterion) {
     group.bench_function("put again", |b| {
         b.iter(|| {
             revision += 1;
-            index.put(black_box(pick()), Revision::new(revision, 0), |_| (SIZE, 0))
+            index.put(black_box(pick()), Revision::new(revision, 0), false, |_| (SIZE, 0))
         });
     });
     group.throughput(Throughput::Elements(KEYS));

@@ -99,15 +99,11 @@ fn sort(request: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
     }
 }
 
-/// Applies `keys_only`. etcd 3.7 serves such reads from its index, so the lease is omitted too,
-/// unless the request sorts by value.
+/// Applies `keys_only`, which keeps the lease as in etcd 3.5 and 3.6.
 fn shown(request: &pb::RangeRequest, kv: &KeyValue) -> KeyValue {
     let mut kv = kv.clone();
     if request.keys_only {
         kv.value = bytes::Bytes::new();
-        if request.sort_target != SortTarget::Value as i32 {
-            kv.lease = 0;
-        }
     }
     kv
 }

@@ -123,7 +123,10 @@ fn an_entry_whose_response_is_damaged_has_its_whole_effect() {
 #[test]
 fn numbers_come_from_an_intact_version_or_not_at_all() {
     assert_eq!(numbers(&started(&["SPOILED", "SPOILED", "3"], 1).1, true), Some((2, 3)));
-    assert_eq!(numbers(&started(&["1", "SPOILED"], 1).1, true), Some((2, 2)));
+    let (_, state) = started(&["1", "SPOILED"], 1);
+    let indexed = state.store().index().get(b"a", i64::MAX).unwrap();
+    assert_eq!((indexed.created, indexed.version), (2, 2));
+    assert_eq!(numbers(&state, true), None, "the lease is unknown");
     let (_, mut state) = started(&["SPOILED", "SPOILED"], 1);
     assert_eq!(numbers(&state, true), None);
     assert_eq!(apply(&mut state, RequestKind::Put, &put("a", "3")), Some(Ok(())));

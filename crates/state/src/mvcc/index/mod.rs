@@ -90,6 +90,7 @@ impl Index {
         &mut self,
         key: &[u8],
         at: Revision,
+        has_lease: bool,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
     ) -> Put {
         self.last = at.main;
@@ -107,14 +108,14 @@ impl Index {
                 let record = &mut leaf.records[i];
                 let before = record.live();
                 let replaced = record.hash;
-                let put = record.put(at, measure, &mut self.histories);
+                let put = record.put(at, has_lease, measure, &mut self.histories);
                 self.digest -= u64::from(replaced);
                 let after = record.latest();
                 self.tree.update_usage(&path, before, after);
                 put
             }
             Err(i) => {
-                let (record, put) = Record::first(at, measure);
+                let (record, put) = Record::first(at, has_lease, measure);
                 self.tree.insert(&path, id, i, key, record, &self.histories);
                 put
             }

@@ -63,6 +63,7 @@ impl Index {
         &mut self,
         key: &[u8],
         revision: Revision,
+        has_lease: bool,
         size: impl FnOnce(&NewVersion) -> u32,
     ) -> Put {
         let history = self.keys.entry(key.to_vec()).or_default();
@@ -72,7 +73,8 @@ impl Index {
             None => NewVersion { created: revision.main, version: 1 },
         };
         let NewVersion { created, version } = new;
-        let alive = Some(Version { modified: revision, created, version, size: size(&new) });
+        let size = size(&new);
+        let alive = Some(Version { modified: revision, created, version, size, has_lease });
         history.push(Entry { revision, alive });
         Put { created, version, previous }
     }
@@ -88,16 +90,22 @@ impl Index {
     /// Loads one stored change.
     pub fn restore(&mut self, key: &[u8], change: Restored) {
         let known = self.keys.contains_key(key);
-        let Restored { revision, tombstone, created, version, size, .. } = change;
+        let Restored { revision, tombstone, created, version, size, has_lease, .. } = change;
         if known {
             if tombstone {
                 self.delete(key, revision);
             } else {
-                self.put(key, revision, |_| size);
+                self.put(key, revision, has_lease, |_| size);
             }
             return;
         }
-        let alive = (!tombstone).then_some(Version { modified: revision, created, version, size });
+        let alive = (!tombstone).then_some(Version {
+            modified: revision,
+            created,
+            version,
+            size,
+            has_lease,
+        });
         self.keys.insert(key.to_vec(), vec![Entry { revision, alive }]);
     }
 

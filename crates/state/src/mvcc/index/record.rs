@@ -10,9 +10,12 @@ use super::keys::grow;
 use super::types::{Change, NewVersion, Put, Restored, Version};
 use super::usage::Usage;
 use crate::mvcc::Revision;
+use crate::mvcc::revision::SUB_END;
 
 /// The bit of a sub revision that marks a tombstone.
 const TOMBSTONE: u32 = 1 << 31;
+/// The bit of a sub revision that marks a version with a lease.
+const LEASED: u32 = 1 << 30;
 
 /// The latest change of a key. For a tombstone, `created` and `version` describe the deleted version, or are 0 if that
 /// is compacted.
@@ -60,15 +63,27 @@ pub(super) struct History {
 pub(super) type Histories = Arena<History>;
 
 impl Item {
-    fn new(revision: Revision, tombstone: bool, size: u32) -> Self {
-        let sub = u32::try_from(revision.sub).unwrap_or(TOMBSTONE);
-        assert!(sub < TOMBSTONE, "a transaction has fewer than 2^31 changes");
-        let flag = if tombstone { TOMBSTONE } else { 0 };
-        Self { main: revision.main, sub: sub | flag, size }
+    fn new(revision: Revision, flags: u32, size: u32) -> Self {
+        assert!((0..SUB_END).contains(&revision.sub), "a transaction has fewer than 2^30 changes");
+        Self { main: revision.main, sub: revision.sub as u32 | flags, size }
+    }
+
+    fn put(revision: Revision, has_lease: bool, size: u32) -> Self {
+        Self::new(revision, if has_lease { LEASED } else { 0 }, size)
+    }
+
+    fn tombstone(revision: Revision, size: u32) -> Self {
+        Self::new(revision, TOMBSTONE, size)
+    }
+
+    /// The version that this put has written.
+    fn version(&self, created: i64, version: i64) -> Version {
+        let has_lease = self.sub & LEASED != 0;
+        Version { modified: self.revision(), created, version, size: self.size, has_lease }
     }
 
     fn revision(&self) -> Revision {
-        Revision::new(self.main, i64::from(self.sub & !TOMBSTONE))
+        Revision::new(self.main, i64::from(self.sub & !(TOMBSTONE | LEASED)))
     }
 
     fn is_tombstone(&self) -> bool {
@@ -95,8 +110,7 @@ impl History {
                 (record.created, record.version - later - i64::from(record.is_alive()))
             }
         };
-        let Item { size, .. } = self.older[i];
-        Version { modified: self.older[i].revision(), created, version, size }
+        self.older[i].version(created, version)
     }
 
     fn drop_first(&mut self, n: usize, dropped: &mut Vec<(Revision, bool)>) {
@@ -118,11 +132,12 @@ impl Record {
     /// The record of a key's first version, and the result of that put.
     pub fn first(
         revision: Revision,
+        has_lease: bool,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
     ) -> (Self, Put) {
         let new = NewVersion { created: revision.main, version: 1 };
         let (size, hash) = measure(&new);
-        let latest = Item::new(revision, false, size);
+        let latest = Item::put(revision, has_lease, size);
         let record =
             Self { created: new.created, version: new.version, latest, history: NONE, hash };
         (record, Put { created: new.created, version: new.version, previous: None })
@@ -130,9 +145,12 @@ impl Record {
 
     /// Creates a key's record from its oldest change in the backend.
     pub fn restored(change: &Restored) -> Self {
-        let Restored { revision, tombstone, created, version, size, hash } = *change;
-        let (created, version) = if tombstone { (0, 0) } else { (created, version) };
-        Self { created, version, latest: Item::new(revision, tombstone, size), history: NONE, hash }
+        let Restored { revision, tombstone, created, version, size, hash, has_lease } = *change;
+        let (created, version, latest) = match tombstone {
+            true => (0, 0, Item::tombstone(revision, size)),
+            false => (created, version, Item::put(revision, has_lease, size)),
+        };
+        Self { created, version, latest, history: NONE, hash }
     }
 
     /// True if the latest change is not a delete.
@@ -147,9 +165,7 @@ impl Record {
 
     /// The latest version, if it is alive.
     pub fn alive(&self) -> Option<Version> {
-        let Self { created, version, latest, .. } = *self;
-        let modified = latest.revision();
-        self.is_alive().then_some(Version { modified, created, version, size: latest.size })
+        self.is_alive().then(|| self.latest.version(self.created, self.version))
     }
 
     /// The space used by the latest version, if it is alive.
@@ -221,6 +237,7 @@ impl Record {
     pub fn put(
         &mut self,
         revision: Revision,
+        has_lease: bool,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
         histories: &mut Histories,
     ) -> Put {
@@ -235,7 +252,7 @@ impl Record {
         let NewVersion { created, version } = new;
         (self.created, self.version) = (created, version);
         let (size, hash) = measure(&new);
-        (self.latest, self.hash) = (Item::new(revision, false, size), hash);
+        (self.latest, self.hash) = (Item::put(revision, has_lease, size), hash);
         Put { created, version, previous }
     }
 
@@ -248,7 +265,7 @@ impl Record {
     ) -> Option<Version> {
         let previous = self.alive()?;
         self.archive(revision, histories);
-        (self.latest, self.hash) = (Item::new(revision, true, size), 0);
+        (self.latest, self.hash) = (Item::tombstone(revision, size), 0);
         Some(previous)
     }
 
@@ -258,7 +275,7 @@ impl Record {
             self.delete(change.revision, change.size, histories);
         } else {
             let was_unknown = self.is_alive() && (self.created, self.version) == (0, 0);
-            self.put(change.revision, |_| (change.size, change.hash), histories);
+            self.put(change.revision, change.has_lease, |_| (change.size, change.hash), histories);
             if was_unknown {
                 (self.created, self.version) = (change.created, change.version);
             }

@@ -13,6 +13,8 @@ pub struct Version {
     pub version: i64,
     /// Length of the encoded `mvccpb.KeyValue`.
     pub size: u32,
+    /// Whether the version has a lease, or may have one because it is damaged. Only the stored `KeyValue` has the ID.
+    pub has_lease: bool,
 }
 
 /// The create revision and version number that are needed to encode a new version.
@@ -59,6 +61,8 @@ pub struct Restored {
     pub size: u32,
     /// The version's hash for the state digest; 0 for a delete.
     pub hash: u32,
+    /// See [`Version::has_lease`].
+    pub has_lease: bool,
 }
 
 /// The greatest lengths that an index has seen. They do not fall when keys are deleted.
