@@ -126,6 +126,44 @@ func TestLinesOfAutoCompaction(t *testing.T) {
 	})
 }
 
+// TestLineOfFinishedCompaction: diagnostic scripts read the duration from this line.
+func TestLineOfFinishedCompaction(t *testing.T) {
+	t.Parallel()
+	newPair(t).Both(t, func(s *Side) string {
+		const line = "finished scheduled compaction"
+		s.Text("KV/Put", put("a", "1"))
+		s.Text("KV/Compact", compactTo(2))
+		logs(t, s.Log, line)
+		var fields struct {
+			Level, Took string
+			Revision    int64 `json:"compact-revision"`
+		}
+		fine(t, json.Unmarshal([]byte(s.lines(t, line)[0]), &fields))
+		if took, err := time.ParseDuration(fields.Took); err != nil || took <= 0 {
+			t.Errorf("%s: took is %q", s.Program, fields.Took)
+		}
+		return fmt.Sprint(fields.Level, fields.Revision)
+	})
+}
+
+// TestLineOfClusterMismatch: Hydra finds a wrong list of peers by the level and the text of this line.
+func TestLineOfClusterMismatch(t *testing.T) {
+	t.Parallel()
+	const line = "request sent was ignored due to cluster ID mismatch"
+	c := newCluster(t, []string{"etcd", "etch"})
+	c.members[1].setFlag("initial-cluster-token", "other")
+	for _, s := range c.members {
+		s.Launch(t)
+	}
+	for _, s := range c.members {
+		logs(t, s.Log, line)
+		said := s.lines(t, line, "remote-peer-id", "remote-peer-cluster-id", "local-member-cluster-id")[0]
+		if !strings.Contains(said, `"level":"error"`) {
+			t.Errorf("%s: %s", s.Program, said)
+		}
+	}
+}
+
 // TestLineOfOpenPorts: scripts wait for this line. It comes before there is a majority.
 func TestLineOfOpenPorts(t *testing.T) {
 	t.Parallel()

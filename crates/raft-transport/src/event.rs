@@ -13,6 +13,8 @@ pub enum Level {
     Info,
     /// A fault that needs attention if it lasts.
     Warn,
+    /// A fault that only the operator can correct.
+    Error,
 }
 
 /// The value of a field in a log line.
@@ -84,6 +86,8 @@ pub enum Event {
     RefusedForVersion { member: u64 },
     /// The peer belongs to another cluster.
     RefusedForCluster { member: u64, cluster: String, ours: u64 },
+    /// Like [`Event::RefusedForCluster`], for etcd's second line. Programs such as Hydra look for only this one.
+    IgnoredForCluster { member: u64, cluster: String, ours: u64 },
     /// Repeated probes of a peer have failed.
     Unhealthy { member: u64, error: String },
     /// A peer's clock and ours differ.
@@ -204,6 +208,12 @@ impl Event {
                     .id("local-member-cluster-id", *ours)
                     .text("error", OTHER_CLUSTER)
             }
+            Event::IgnoredForCluster { member, cluster, ours } => {
+                error("request sent was ignored due to cluster ID mismatch")
+                    .id("remote-peer-id", *member)
+                    .text("remote-peer-cluster-id", cluster)
+                    .id("local-member-cluster-id", *ours)
+            }
             _ => return None,
         })
     }
@@ -262,6 +272,10 @@ fn info(message: &'static str) -> Line {
 
 fn warn(message: &'static str) -> Line {
     Line { level: Level::Warn, ..info(message) }
+}
+
+fn error(message: &'static str) -> Line {
+    Line { level: Level::Error, ..info(message) }
 }
 
 impl Line {

@@ -385,10 +385,11 @@ impl Transport {
                 self.log_rate_limited(member, "version", Event::RefusedForVersion { member });
             }
             Refused::Cluster(cluster) => {
-                let cluster = cluster.clone();
                 let ours = self.settings().cluster;
-                let event = Event::RefusedForCluster { member, cluster, ours };
-                self.log_rate_limited(member, "cluster", event);
+                let warning = Event::RefusedForCluster { member, cluster: cluster.clone(), ours };
+                self.log_rate_limited(member, "cluster", warning);
+                let error = Event::IgnoredForCluster { member, cluster: cluster.clone(), ours };
+                self.log_rate_limited(member, "cluster error", error);
             }
             Refused::NoListener(_) | Refused::Other(_) => {}
         }

@@ -91,6 +91,7 @@ impl Owner for Link {
             Level::Debug => logging::Level::Debug,
             Level::Info => logging::Level::Info,
             Level::Warn => logging::Level::Warn,
+            Level::Error => logging::Level::Error,
         };
         self.log.write(level, file!(), line!(), line.message, |fields| {
             for (key, value) in &line.fields {

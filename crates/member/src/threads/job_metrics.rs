@@ -1,8 +1,8 @@
-//! Metrics and warnings about the node's jobs: applied requests and compactions.
+//! Metrics and log lines about the node's jobs: applied requests and compactions.
 
 use std::time::{Duration, Instant};
 
-use etch_os::log_warn;
+use etch_os::{log_info, log_warn};
 use etch_raft_node::{Note, Output};
 
 use super::Context;
@@ -38,9 +38,10 @@ impl JobMetrics {
                     self.compaction_began.get_or_insert_with(|| Instant::now() - took);
                     metrics.compaction_step(*in_index, took);
                 }
-                Note::Compacted(_) => {
+                Note::Compacted(revision) => {
                     let total = self.compaction_began.take().map_or(took, |began| began.elapsed());
                     metrics.compacted(total, unix_ms() / 1000);
+                    log_info!(context.log, "finished scheduled compaction", "compact-revision" => *revision, "took" => total);
                 }
                 _ => {}
             }

@@ -77,10 +77,8 @@ pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
         Note::CompactionHashLost(error) => {
             log_warn!(log, "a compaction goes on without its hash", "error" => error);
         }
-        Note::CompactionStep(_) => {}
-        Note::Compacted(revision) => {
-            log_info!(log, "finished scheduled compaction", "compact-revision" => *revision);
-        }
+        // `JobMetrics` times a compaction, and logs its end.
+        Note::CompactionStep(_) | Note::Compacted(_) => {}
     }
 }
 
