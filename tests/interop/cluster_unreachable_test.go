@@ -21,6 +21,18 @@ func (c *cluster) listenElsewhere(t *testing.T, i int) string {
 	return url
 }
 
+// leadBriefly is like lead, for a member that may return the leadership before the test can see it lead.
+func (c *cluster) leadBriefly(t *testing.T, i int) {
+	t.Helper()
+	id := c.id(t, i)
+	until(t, "leadership moves", func() error {
+		client := newClient(t, c.members[c.leader(t)])
+		defer client.Close()
+		_, err := client.MoveLeader(timeout(), id)
+		return err
+	})
+}
+
 func TestUnreachableMemberHandsOverAndIsReported(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"etch", "etcd"} {
@@ -30,7 +42,7 @@ func TestUnreachableMemberHandsOverAndIsReported(t *testing.T) {
 			c := newCluster(t, []string{program, program, "etch"}, "--unsafe-no-fsync")
 			route := "--peer-url=" + c.listenElsewhere(t, odd)
 			c.start(t)
-			c.lead(t, odd)
+			c.leadBriefly(t, odd)
 			logs(t, c.members[odd].Log, unreachableLine)
 			c.awaitLeaderAmong(t, []int{0, 1})
 			var lease *clientv3.LeaseGrantResponse
@@ -50,6 +62,32 @@ func TestUnreachableMemberHandsOverAndIsReported(t *testing.T) {
 			c.exchange(t, odd, "etch")
 			clusterPrints(t, c, 0, "leader", "status", "--peer-url="+c.peers[odd])
 			metricIs(t, c.members[odd], "etch_cluster_healthy", "1")
+		})
+	}
+}
+
+func TestRepeatedMovesToUnreachableMemberKeepLeases(t *testing.T) {
+	t.Parallel()
+	for _, program := range plusNightly([]string{"etch"}, "etcd") {
+		t.Run("beside "+program, func(t *testing.T) {
+			t.Parallel()
+			c := newCluster(t, []string{program, "etch"}, "--unsafe-no-fsync")
+			c.listenElsewhere(t, 1)
+			c.start(t)
+			c.awaitLeaderAmong(t, []int{0})
+			client := newClient(t, c.members[0])
+			var lease *clientv3.LeaseGrantResponse
+			until(t, "a lease", func() (err error) { lease, err = client.Grant(timeout(), 30); return err })
+			ok[<-chan *clientv3.LeaseKeepAliveResponse](t)(client.KeepAlive(t.Context(), lease.ID))
+			// With a backoff that doubles, the member would lead for longer than the TTL after the fifth move.
+			for move := range 5 {
+				c.leadBriefly(t, 1)
+				c.awaitLeaderAmong(t, []int{0})
+				until(t, fmt.Sprint("a renewal after move ", move), func() error {
+					_, err := client.KeepAliveOnce(timeout(), lease.ID)
+					return err
+				})
+			}
 		})
 	}
 }

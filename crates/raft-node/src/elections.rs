@@ -16,6 +16,8 @@ use crate::policy::slow_disk::Lag;
 const FAST_CONTEXT: &[u8] = b"early";
 /// Raft's context of a vote request in a transfer of leadership.
 const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
+/// The context of `MsgTimeoutNow` in a transfer that no client has requested. etcd ignores this context.
+const UNASKED_CONTEXT: &[u8] = b"unasked";
 
 impl<T: Caller> Node<T> {
     /// Advances raft's timers by one heartbeat interval.
@@ -136,6 +138,13 @@ impl<T: Caller> Node<T> {
         }
     }
 
+    /// Like [`Node::transfer_leadership`], at the request of a client.
+    pub fn move_leader(&mut self, to: u64) -> Result<(), Error> {
+        self.transfer_leadership(to)?;
+        self.is_transfer_requested = true;
+        Ok(())
+    }
+
     /// Begins to transfer the leadership to another voter. [`View::leader`](crate::View::leader) shows the result.
     pub fn transfer_leadership(&mut self, to: u64) -> Result<(), Error> {
         if !self.raft.is_leader() {
@@ -145,9 +154,39 @@ impl<T: Caller> Node<T> {
             return Err(Error::BadLeaderTransferee);
         }
         if to != self.config.id {
-            self.raft.transfer_leadership(to);
+            self.begin_transfer(to);
         }
         Ok(())
+    }
+
+    fn begin_transfer(&mut self, to: u64) {
+        self.is_transfer_requested = false;
+        self.raft.transfer_leadership(to);
+    }
+
+    /// Sets `UNASKED_CONTEXT` on `message` if it hands over the leadership on this member's own initiative.
+    pub(crate) fn mark_unasked_transfer(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_transfer_requested {
+            message.set_context(UNASKED_CONTEXT.into());
+        }
+    }
+
+    /// Processes `MsgTimeoutNow`, by which the leader hands its leadership to this member.
+    pub(crate) fn take_over(&mut self, message: Message) {
+        let leader = message.from;
+        let is_unasked = message.context == UNASKED_CONTEXT;
+        self.step_raft(message);
+        if self.raft.role() != Role::Candidate {
+            return;
+        }
+        self.outbox.note(Note::Election(self.raft.term() - 1));
+        // Leases expire while an unreachable leader waits for a backoff. It waits only for a
+        // leader that would hand the leadership over again.
+        if !self.is_unreachable() {
+            self.avoid_leadership.transfer_received(self.now_ms, leader);
+        } else if !is_unasked {
+            self.avoid_leadership.end_backoff(leader);
+        }
     }
 
     /// Transfers the leadership to a live voter if this leader's disk delays the cluster.
@@ -224,7 +263,7 @@ impl<T: Caller> Node<T> {
             let is_willing = !self.connections.avoids_leadership(voter.id);
             (is_reachable, is_willing, voter.matched, voter.id)
         })?;
-        self.raft.transfer_leadership(best.id);
+        self.begin_transfer(best.id);
         Some(best.id)
     }
 }

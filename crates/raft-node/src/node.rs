@@ -91,6 +91,8 @@ pub struct Node<T> {
     pub(crate) fast_election: FastElection,
     pub(crate) slow_disk: SlowDisk,
     pub(crate) avoid_leadership: AvoidLeadership,
+    /// Whether a client has requested the last transfer of leadership that this member has begun.
+    pub(crate) is_transfer_requested: bool,
 }
 
 impl<T: Caller> Node<T> {
@@ -159,6 +161,7 @@ impl<T: Caller> Node<T> {
             fast_election: FastElection::new(config.heartbeat_ms, config.election_ms),
             slow_disk: SlowDisk::new(config.election_ms, config.request_timeout_ms),
             avoid_leadership: AvoidLeadership::new(config.election_ms, config.request_timeout_ms),
+            is_transfer_requested: false,
             config,
         };
         node.publish_learner();

@@ -8,7 +8,6 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::Caller;
 use crate::node::Node;
-use crate::output::{Note, Role};
 use crate::parts::Arrival;
 use crate::parts::Connection;
 use crate::policy::ack_filter::Ack;
@@ -52,17 +51,7 @@ impl<T: Caller> Node<T> {
                 self.step_raft(message);
             }
             MessageType::MsgTimeoutNow if !self.may_campaign() => {}
-            MessageType::MsgTimeoutNow => {
-                let leader = message.from;
-                self.step_raft(message);
-                if self.raft.role() == Role::Candidate {
-                    self.outbox.note(Note::Election(self.raft.term() - 1));
-                    // Leases would expire while an unreachable leader waits for the backoff.
-                    if !self.is_unreachable() {
-                        self.avoid_leadership.transfer_received(self.now_ms, leader);
-                    }
-                }
-            }
+            MessageType::MsgTimeoutNow => self.take_over(message),
             MessageType::MsgAppendResponse => {
                 self.check_acknowledged(&message)?;
                 self.rewind_learner(&message);
@@ -120,7 +109,7 @@ impl<T: Caller> Node<T> {
         });
     }
 
-    fn step_raft(&mut self, message: Message) {
+    pub(crate) fn step_raft(&mut self, message: Message) {
         if !self.is_from_removed_leader(&message) {
             self.raft.step(message);
         }

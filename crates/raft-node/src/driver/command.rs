@@ -34,8 +34,10 @@ pub enum Command<T> {
     CheckLearner(u64, T),
     /// Tell the caller when all applied changes are in the B+tree.
     CommitAll(T),
-    /// Transfer the leadership to this voter.
+    /// Transfer the leadership to this voter, on the member's own initiative.
     TransferLeader(u64, Callback<Result<(), Error>>),
+    /// Transfer the leadership to this voter, at the request of a client.
+    MoveLeader(u64, Callback<Result<(), Error>>),
     /// Report raft's state.
     Status(Callback<RaftStatus>),
     /// A raft message from another member. Messages may be late, repeated or out of order.
@@ -156,6 +158,7 @@ fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64
         Command::CheckLearner(learner, caller) => node.check_learner(learner, caller),
         Command::CommitAll(caller) => node.commit_all(caller),
         Command::TransferLeader(to, callback) => callback(node.transfer_leadership(to)),
+        Command::MoveLeader(to, callback) => callback(node.move_leader(to)),
         Command::Status(callback) => callback(node.raft_status()),
         Command::Step(message) => {
             let from = message.from();

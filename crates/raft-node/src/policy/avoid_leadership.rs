@@ -13,6 +13,8 @@
 //!
 //! The leader cannot see every reason for which a voter gives the leadership away again, such as a
 //! stop or a damaged database. A backoff for each voter keeps the leadership from bouncing then.
+//! Such a voter marks its transfer as unasked. A transfer without the mark comes from `MoveLeader`,
+//! so an unreachable member ends its backoff for that voter, and returns the leadership in time.
 //!
 //! The member campaigns like any other. The member may be the only survivor with the whole log, so
 //! a delayed campaign would prolong an outage. Peers learn the setting from the header
@@ -128,6 +130,11 @@ impl AvoidLeadership {
     /// Records that the leader `member` hands its leadership to this member.
     pub fn transfer_received(&mut self, now_ms: u64, member: u64) {
         self.back_off(now_ms, member, 1, HANDOVER_RETURN_BACKOFF_MS);
+    }
+
+    /// Forgets the transfers to `member`.
+    pub fn end_backoff(&mut self, member: u64) {
+        self.backoffs.remove(&member);
     }
 
     /// Starts a backoff that is `factor` times as long as the previous one, and at least `min_ms`.

@@ -172,7 +172,7 @@ pub async fn hash_kv(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Reply,
 pub async fn move_leader(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MoveLeaderRequest = decode(message)?;
     let (sender, receiver) = answer_channel();
-    net.member.inbox.push(Command::TransferLeader(request.target_id, sender));
+    net.member.inbox.push(Command::MoveLeader(request.target_id, sender));
     receiver.await.unwrap_or(Err(Error::Stopped))?;
     let began = net.member.clock.now_ms();
     let deadline = began + net.member.request_timeout_ms;

@@ -37,7 +37,7 @@ impl World {
         let Some(leader) = self.leader().filter(|_| self.job.is_none()) else { return false };
         if kind == Kind::HandOver {
             let to = self.members[rng.pick(&live)].row.id;
-            self.tell(leader, Command::TransferLeader(to, Box::new(drop)));
+            self.tell(leader, Command::MoveLeader(to, Box::new(drop)));
             return true;
         }
         let remove = (kind != Kind::AddMember)

@@ -29,13 +29,15 @@ macro_rules! commands {
                 $(Command::$name { .. } => concat!("node: ", stringify!($name)),)*
                 // Only simulations that damage databases send this command, so it is not listed in `COMMANDS`.
                 Command::CommitMetDamage => "damage: commits stopped",
+                // Only members with `--auto-join` hand the leadership over by this command.
+                Command::TransferLeader(..) => "auto-join: leadership handed over",
             }
         }
     };
 }
 
 commands! {
-    Propose ProposeAs ProposePhysical ProposeChange Read ConfirmRenewal CheckLearner CommitAll TransferLeader Status
+    Propose ProposeAs ProposePhysical ProposeChange Read ConfirmRenewal CheckLearner CommitAll MoveLeader Status
     Step Connected Unreachable ProcessEnded SnapshotSent Install LowestVersion FastForward LogWritten JobDone Committed
     Follow Link LinkClosed Stop
 }

@@ -117,12 +117,31 @@ fn an_unreachable_leader_stays_if_no_voter_is_ready_or_accepts_a_stream() {
 }
 
 #[test]
-fn an_unreachable_member_returns_the_leadership_without_a_backoff() {
+fn an_unreachable_member_returns_the_leadership_at_once_after_each_move() {
     let mut slow = connected(&[], [0; 3], |_, to| to == 0);
-    let (term, to) = (slow.term(), slow.cluster.id(1));
-    assert_eq!(slow.cluster.members[0].node.transfer_leadership(to), Ok(()));
-    slow.load(5000, ALL);
-    assert_eq!((slow.cluster.leader_among(ALL), slow.term()), (Some(0), term + 2));
+    for _ in 0..10 {
+        let (term, to) = (slow.term(), slow.cluster.id(1));
+        assert_eq!(slow.cluster.members[0].node.move_leader(to), Ok(()));
+        slow.load(2000, ALL);
+        assert_eq!((slow.cluster.leader_among(ALL), slow.term()), (Some(0), term + 2));
+    }
+}
+
+/// The other voters behave like damaged members, which give the leadership away once a second.
+#[test]
+fn the_leadership_does_not_circle_between_an_unreachable_member_and_unwilling_voters() {
+    for (unwilling, terms_max) in [(&[0][..], 4), (&[2], 4), (&[0, 2], 20)] {
+        let mut slow = connected(&[], [0; 3], |_, to| to != 1);
+        let (term, to) = (slow.term(), slow.cluster.id(1));
+        assert_eq!(slow.cluster.members[0].node.move_leader(to), Ok(()));
+        for _ in 0..60 {
+            slow.load(1000, ALL);
+            if let Some(leader) = slow.cluster.leader_among(ALL).filter(|n| unwilling.contains(n)) {
+                assert_eq!(slow.cluster.members[leader].node.transfer_leadership(to), Ok(()));
+            }
+        }
+        assert!(slow.term() <= term + terms_max, "{unwilling:?}: {} terms", slow.term() - term);
+    }
 }
 
 #[test]
