@@ -23,7 +23,9 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 )
 
 const (
@@ -103,6 +105,30 @@ func TestDrainSendsClientsAwayInTurn(t *testing.T) {
 			logs(t, s.Log, "ended the drain early")
 		})
 	}
+}
+
+// A waiting Lock call keeps its connection open until the end of the stop. If the other streams of such connections ended
+// only with them, all waiting clients would move and log in at the same instant.
+func TestDrainMovesTheStreamsBesideAWaitingLock(t *testing.T) {
+	t.Parallel()
+	s, other := startStoppable(t, "member", slowDrain)
+	conn, lease := dialAt(t, s.own()), newLease(t, other, 600)
+	putValue(t, other, "held/holder", "")
+	go v3lockpb.NewLockClient(conn).Lock(t.Context(), &v3lockpb.LockRequest{Name: []byte("held"), Lease: lease})
+	awaitKeyCount(t, other, "held/", 2)
+	renew := newRenewer(t, t.Context(), conn, lease)
+	connectCrowd(t, s, lease)
+	watch := ok[pb.Watch_WatchClient](t)(pb.NewWatchClient(conn).Watch(timeout()))
+	fine(t, watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: wreq("quiet", "", 0)}}))
+	ok[*pb.WatchResponse](t)(watch.Recv())
+	fine(t, s.cmd.Process.Signal(syscall.SIGTERM))
+	if _, err := watch.Recv(); status.Code(err) != codes.Unavailable {
+		t.Fatalf("the end of the watch: %v", err)
+	}
+	until(t, "the renewals have left", holds(func() bool { return renew() != nil }))
+	// The call has kept its place in the queue.
+	awaitKeyCount(t, other, "held/", 2)
+	s.Stop(t, syscall.SIGKILL)
 }
 
 // Each of these stops would outlast the test's patience if it drained.

@@ -266,6 +266,10 @@ impl Call {
 }
 
 /// Ends a stream that only waits for events, soon after its connection is dismissed.
+///
+/// Rejected: letting the close of the connection end the stream, as etcd does without TLS. A waiting
+/// `Lock` call keeps its connection open, so the streams of all such clients would move in the same
+/// instant, at the end of the stop.
 fn until_dismissed(stream: LocalFuture<Status>, stop: &StopSignal) -> LocalFuture<Status> {
     let stop = stop.clone();
     Box::pin(async move {
