@@ -185,7 +185,7 @@ impl Core {
             .path_and_query("/")
             .build()
             .unwrap_or_default();
-        tonic::client::Grpc::with_origin(Wire(picked.sender.clone()), origin)
+        tonic::client::Grpc::with_origin(picked.sender.clone(), origin)
             .max_encoding_message_size(self.config.max_call_send_msg_size)
             .max_decoding_message_size(self.config.max_call_recv_msg_size)
     }

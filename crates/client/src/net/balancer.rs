@@ -8,8 +8,9 @@ use etch_tls::DialFault;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::dial::{Dialer, Sender};
+use super::dial::Dialer;
 use super::endpoint::Endpoint;
+use super::wire::Wire;
 use crate::config::address::Address;
 use crate::error::{Error, Result};
 
@@ -31,7 +32,7 @@ pub(crate) struct Balancer {
 /// An endpoint with its connection.
 pub(crate) struct Picked {
     pub endpoint: Arc<Endpoint>,
-    pub sender: Sender,
+    pub sender: Wire,
 }
 
 impl Balancer {

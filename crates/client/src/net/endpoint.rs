@@ -10,7 +10,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::dial::{Connection, Dialer, Sender, text_of};
+use super::dial::{Connection, Dialer, text_of};
+use super::wire::Wire;
 use crate::config::address::Address;
 
 /// The first pause between attempts to connect.
@@ -47,7 +48,7 @@ pub(crate) struct Endpoint {
 
 #[derive(Default)]
 struct State {
-    sender: Option<Sender>,
+    sender: Option<Wire>,
     /// Why the last attempt failed, or the last connection ended.
     why: (String, DialFault),
 }
@@ -82,7 +83,7 @@ impl Endpoint {
     }
 
     /// The connection, if it is open.
-    pub fn sender(&self) -> Option<Sender> {
+    pub fn sender(&self) -> Option<Wire> {
         self.state().sender.clone().filter(|sender| !sender.is_closed())
     }
 
@@ -119,7 +120,7 @@ impl Endpoint {
         }
     }
 
-    fn set(&self, sender: Option<Sender>, why: (String, DialFault)) {
+    fn set(&self, sender: Option<Wire>, why: (String, DialFault)) {
         *self.state() = State { sender, why };
         self.changed.notify_waiters();
     }
@@ -152,10 +153,11 @@ async fn keep(
                 metrics::counter!("etch_client_connections_total").increment(1);
                 let Some(this) = endpoint.upgrade() else { return };
                 this.is_last_resort.store(is_last_resort, Ordering::Relaxed);
+                let (sender, ended) = Wire::spawn(sender, driver);
                 this.set(Some(sender), Default::default());
                 drop(this);
                 let since = Instant::now();
-                let why = driver.await.err().map_or_else(|| "closed by the server".into(), text_of);
+                let why = ended.await;
                 if since.elapsed() >= STABLE_CONNECTION_AGE {
                     pause = Duration::ZERO;
                 }

@@ -7,17 +7,51 @@ use std::task::{Context, Poll, ready};
 
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::{Bytes, Frame, Incoming};
+use tokio::sync::{oneshot, watch};
 use tonic::body::Body;
 use tower_service::Service;
 
-use super::dial::{Sender, text_of};
+use super::dial::{Driver, Sender, text_of};
 
 const USER_AGENT: &str = concat!("etch-client/", env!("CARGO_PKG_VERSION"));
 const GRPC_STATUS: &str = "grpc-status";
 
-/// An HTTP/2 connection as a tower `Service`, through which tonic sends one call.
+/// An HTTP/2 connection as a tower `Service`, through which tonic sends one call. The connection
+/// closes when all clones are dropped and all calls have ended.
 #[derive(Clone)]
-pub(crate) struct Wire(pub Sender);
+pub(crate) struct Wire {
+    sender: Sender,
+    in_use: InUse,
+}
+
+/// A guard that keeps a connection's driver. No value is ever sent.
+type InUse = watch::Receiver<()>;
+
+impl Wire {
+    /// Drives a connection in a task. The future completes with the reason when the connection
+    /// accepts no more calls.
+    pub fn spawn(sender: Sender, mut driver: Driver) -> (Wire, impl Future<Output = String>) {
+        let (users, in_use) = watch::channel(());
+        let (tell, ended) = oneshot::channel();
+        tokio::spawn(async move {
+            tokio::select! {
+                result = &mut driver => drop(tell.send(result.err().map(text_of))),
+                () = users.closed() => {}
+            }
+            // Keep even a finished driver until the last call has ended. Without the driver, hyper
+            // takes a connection with one call for idle, and sends no more pings.
+            users.closed().await;
+        });
+        let why =
+            async { ended.await.ok().flatten().unwrap_or_else(|| "closed by the server".into()) };
+        (Wire { sender, in_use }, why)
+    }
+
+    /// Whether the connection accepts no more calls.
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
 
 /// Why a request got no response.
 #[derive(Debug)]
@@ -46,14 +80,17 @@ impl Service<Request<Body>> for Wire {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
-        let response = self.0.try_send_request(request);
+        let response = self.sender.try_send_request(request);
+        let in_use = self.in_use.clone();
         Box::pin(async move {
-            response.await.map(ResponseBody::of).map_err(|mut error| {
-                // The connection hands a request back only if it has not begun to write it.
-                let kept = error.take_message().is_some();
-                let error = error.into_error();
-                WireError { never_left: kept || is_refused_stream(&error), why: text_of(error) }
-            })
+            response.await.map(|response| ResponseBody::of(response, in_use)).map_err(
+                |mut error| {
+                    // The connection hands a request back only if it has not begun to write it.
+                    let kept = error.take_message().is_some();
+                    let error = error.into_error();
+                    WireError { never_left: kept || is_refused_stream(&error), why: text_of(error) }
+                },
+            )
         })
     }
 }
@@ -63,13 +100,14 @@ impl Service<Request<Body>> for Wire {
 pub(crate) struct ResponseBody {
     body: Incoming,
     needs_status: bool,
+    _in_use: InUse,
 }
 
 impl ResponseBody {
-    fn of(response: Response<Incoming>) -> Response<Self> {
+    fn of(response: Response<Incoming>, in_use: InUse) -> Response<Self> {
         let needs_status =
             response.status() == StatusCode::OK && !response.headers().contains_key(GRPC_STATUS);
-        response.map(|body| Self { body, needs_status })
+        response.map(|body| Self { body, needs_status, _in_use: in_use })
     }
 }
 

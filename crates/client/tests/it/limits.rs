@@ -188,3 +188,24 @@ fn who_was_asleep_for_too_long_is_told_at_once() {
         assert_eq!(other.get("a").await.expect("get").count, 0);
     });
 }
+
+/// A download outlives its endpoint, and is then the only call on its connection.
+#[test]
+fn the_last_call_of_a_connection_still_has_pings() {
+    run(async {
+        let server = crate::common::Mock::start(async |mut call| {
+            call.say(&etch_client::pb::SnapshotResponse::default());
+            std::future::pending::<()>().await;
+        })
+        .await;
+        let proxy = Proxy::start(server.endpoint.trim_start_matches("http://")).await;
+        let config = Config::new([proxy.endpoint.as_str()])
+            .dial_keep_alive_time(Duration::from_millis(500))
+            .dial_keep_alive_timeout(Duration::from_secs(2));
+        let client = Client::connect(config).await.expect("a client");
+        let mut snapshot = client.snapshot().await.expect("a snapshot");
+        drop(client);
+        proxy.set(Mode::Hang);
+        snapshot.read_to_end(&mut Vec::new()).await.expect_err("the server is silent");
+    });
+}
