@@ -31,6 +31,9 @@ struct LeaseState {
 pub(super) struct Keeper {
     kept: HashMap<i64, LeaseState>,
     due: BTreeSet<(Instant, i64)>,
+    /// When the endpoint counts as silent, unless it answers a renewal first. Unlike the timeout of a
+    /// renewal, this time does not start again when the stream breaks.
+    silent_at: Option<Instant>,
 }
 
 /// The actions that the renewal task must take now.
@@ -40,6 +43,8 @@ pub(super) struct DueActions {
     pub ask: Vec<i64>,
     /// Whether a renewal has timed out, so that the stream should be reopened on another endpoint.
     pub stuck: bool,
+    /// Whether renewals have gone unanswered for too long, on one stream or on several in a row.
+    pub is_overdue: bool,
 }
 
 impl Keeper {
@@ -54,7 +59,7 @@ impl Keeper {
 
     /// Returns the time of the next renewal or timeout of any lease.
     pub fn next(&self) -> Option<Instant> {
-        self.due.first().map(|(at, _)| *at)
+        self.due.first().map(|(at, _)| *at).into_iter().chain(self.silent_at).min()
     }
 
     /// Registers a handle for a lease, and schedules an immediate renewal unless one is pending.
@@ -99,6 +104,7 @@ impl Keeper {
         if self.next().is_none_or(|at| at > now) {
             return out;
         }
+        out.is_overdue = self.silent_at.take_if(|at| *at <= now).is_some();
         let soon: Vec<_> = self.due.range(..=(now + BATCH_WINDOW, i64::MAX)).copied().collect();
         for (at, id) in soon {
             let Some(kept) = self.kept.get_mut(&id) else { continue };
@@ -119,9 +125,15 @@ impl Keeper {
             } else if kept.sent.is_none() {
                 kept.sent = Some(now);
                 out.ask.push(id);
+                let timeout = now + kept.response_timeout;
+                self.silent_at = Some(self.silent_at.map_or(timeout, |at| at.min(timeout)));
             }
             kept.due = (now + kept.response_timeout).min(kept.deadline);
             self.due.insert((kept.due, id));
+        }
+        if out.stuck {
+            out.is_overdue = true;
+            self.silent_at = None;
         }
         out
     }
@@ -148,6 +160,7 @@ impl Keeper {
     /// delayed so that other leases are renewed first. After any other error, the lease is reported
     /// as lost.
     pub fn refused(&mut self, id: i64, error: &Error, now: Instant) {
+        self.silent_at = None;
         if !error.wants_token() {
             return self.lose(id, error);
         }
@@ -158,6 +171,7 @@ impl Keeper {
 
     /// Handles a keep-alive response: schedules the next renewal and notifies the lease's handles.
     pub fn answer(&mut self, response: pb::LeaseKeepAliveResponse, now: Instant, jitter: f64) {
+        self.silent_at = None;
         let id = response.id;
         if response.ttl <= 0 {
             return self.lose(id, &Error::LeaseLost(id));
@@ -217,7 +231,7 @@ mod tests {
     }
 
     fn ask(ids: &[i64]) -> DueActions {
-        DueActions { ask: ids.to_vec(), stuck: false }
+        DueActions { ask: ids.to_vec(), ..DueActions::default() }
     }
 
     #[test]
@@ -280,13 +294,32 @@ mod tests {
         keeper.due(t);
         keeper.answer(alive(7, 9), t + 2 * S, 0.0);
         assert_eq!(keeper.due(t + 5 * S), ask(&[7]));
-        assert_eq!(keeper.due(t + 8 * S), DueActions { ask: vec![], stuck: true });
+        assert_eq!(
+            keeper.due(t + 8 * S),
+            DueActions { ask: vec![], stuck: true, is_overdue: true }
+        );
         keeper.on_broken(t + 8 * S);
         assert_eq!(keeper.due(t + 8 * S), ask(&[7]));
         // The TTL of 9 s counts from the request at `t`, not from its response at `t` + 2 s.
         keeper.due(t + 9 * S);
         assert!(keeper.is_empty());
         assert_eq!(slot.take_lost(), Some(Error::LeaseLost(7)));
+    }
+
+    #[test]
+    fn a_broken_stream_does_not_hide_that_a_renewal_is_overdue() {
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
+        let slot = Slot::new();
+        keeper.add(7, &slot, t, 6 * S);
+        keeper.due(t);
+        keeper.answer(alive(7, 9), t, 0.0);
+        assert_eq!(keeper.due(t + 3 * S), ask(&[7]));
+        keeper.on_broken(t + 5 * S);
+        assert_eq!(keeper.due(t + 5 * S), ask(&[7]));
+        assert_eq!(keeper.next(), Some(t + 6 * S));
+        assert_eq!(keeper.due(t + 6 * S), DueActions { is_overdue: true, ..ask(&[]) });
+        assert_eq!(keeper.next(), Some(t + 8 * S));
     }
 
     #[test]

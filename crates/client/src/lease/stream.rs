@@ -1,4 +1,7 @@
 //! The task that renews many leases on one stream, and reopens it when it breaks or stalls.
+//!
+//! A stalled stream moves to another endpoint. A client's only endpoint may be a load balancer, so the
+//! task then dials a new connection, which can reach another member.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -6,6 +9,7 @@ use std::time::Duration;
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -70,6 +74,8 @@ struct Task {
     out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
     link: Link<pb::LeaseKeepAliveResponse>,
     endpoint: Option<Weak<Endpoint>>,
+    /// The running [`Endpoint::redial`].
+    redial: Option<BoxFuture<'static, bool>>,
     generation: u64,
     renewals: u32,
 }
@@ -104,6 +110,7 @@ impl Task {
             out: None,
             link: Link::new(),
             endpoint: None,
+            redial: None,
             generation: 0,
             renewals: 0,
         }
@@ -133,6 +140,7 @@ impl Task {
                     LinkEvent::Message(Ok(response)) => self.answer(response),
                     LinkEvent::Message(Err(error)) => self.on_broken(error).await,
                 },
+                true = redialed(&mut self.redial) => self.reopen_after(Duration::ZERO),
                 () = due => self.due(),
             }
         }
@@ -153,6 +161,13 @@ impl Task {
     fn due(&mut self) {
         let now = Instant::now();
         let due = self.keeper.due(now);
+        if due.is_overdue
+            && self.redial.is_none()
+            && let [only] = &*self.core.balancer.endpoints()
+        {
+            let endpoint = only.clone();
+            self.redial = Some(Box::pin(async move { endpoint.redial().await }));
+        }
         if self.out.is_some() {
             self.queue.extend(due.ask);
             self.ask();
@@ -201,6 +216,8 @@ impl Task {
             return self.keeper.lose_all(&error);
         }
         self.renewals = 0;
+        // The connection works after all.
+        self.redial = None;
         self.asked.remove(&response.id);
         self.keeper.answer(response, Instant::now(), fastrand::f64());
         self.ask();
@@ -256,6 +273,8 @@ impl Task {
             tokio::select! {
                 renewed = &mut renewing => return renewed,
                 Some(command) = self.commands.recv() => self.command(command),
+                // The stream is closed, and opens on the new connection after the login.
+                _ = redialed(&mut self.redial) => {}
                 () = due => self.due(),
             }
         }
@@ -267,11 +286,16 @@ impl Task {
         if let Some(endpoint) = self.endpoint.as_ref().and_then(Weak::upgrade) {
             endpoint.suspect();
         }
+        self.reopen_after(REOPEN_PAUSE);
+    }
+
+    /// Drops the stream, and schedules a new stream that repeats the unanswered renewals.
+    fn reopen_after(&mut self, pause: Duration) {
         self.out = None;
         self.queue.clear();
         self.asked.clear();
         self.keeper.on_broken(Instant::now());
-        self.link = Link::Down(Instant::now() + REOPEN_PAUSE);
+        self.link = Link::Down(Instant::now() + pause);
     }
 
     /// Reports all leases as lost and unregisters the task, after the client was closed.
@@ -286,6 +310,14 @@ impl Task {
             }
         }
     }
+}
+
+/// Waits for the result of `redial` and clears it, or waits forever if it is `None`. Cancel-safe.
+async fn redialed(redial: &mut Option<BoxFuture<'static, bool>>) -> bool {
+    let Some(running) = redial else { return std::future::pending().await };
+    let is_connected = running.await;
+    *redial = None;
+    is_connected
 }
 
 /// Sleeps until `time`, or forever if `time` is `None`.

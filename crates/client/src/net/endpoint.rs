@@ -1,16 +1,17 @@
 //! One endpoint: its health, and the task that reconnects to it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use etch_tls::DialFault;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::dial::{Connection, Dialer, text_of};
+use super::redial::first_to_connect;
 use super::wire::Wire;
 use crate::config::address::Address;
 
@@ -43,7 +44,35 @@ pub(crate) struct Endpoint {
     is_last_resort: AtomicBool,
     /// Whether the endpoint was removed from the client.
     is_removed: watch::Sender<bool>,
+    dialing: Dialing,
+    /// Passes the connections of [`Endpoint::redial`] to the task.
+    replacements: mpsc::Sender<Connection>,
+    /// A lock that is held during [`Endpoint::redial`], so that concurrent callers share the
+    /// attempts.
+    redialing: tokio::sync::Mutex<()>,
+    /// Notified when the endpoint has a new connection.
+    connected: Notify,
     task: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// The settings of an endpoint's connection attempts.
+#[derive(Clone)]
+struct Dialing {
+    address: Address,
+    dialer: Arc<Dialer>,
+    /// The timeout of one attempt.
+    limit: Duration,
+}
+
+impl Dialing {
+    async fn attempt(&self) -> Result<Connection, (String, DialFault)> {
+        let span = tracing::debug_span!("etch_client.dial", endpoint = self.address.text);
+        let dialing = tokio::time::timeout(self.limit, self.dialer.dial(&self.address));
+        match dialing.instrument(span).await {
+            Err(_) => Err(("timed out".to_owned(), DialFault::Other)),
+            Ok(dialed) => dialed.map_err(|error| (text_of(&error), DialFault::of(&error))),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -61,6 +90,9 @@ impl Endpoint {
         limit: Duration,
         changed: Arc<Notify>,
     ) -> Arc<Endpoint> {
+        let limit = if limit.is_zero() { DEFAULT_DIAL_TIMEOUT } else { limit };
+        let dialing = Dialing { address: address.clone(), dialer, limit };
+        let (replacements, replaced) = mpsc::channel(1);
         let endpoint = Arc::new(Endpoint {
             address,
             state: Mutex::default(),
@@ -69,11 +101,14 @@ impl Endpoint {
             suspect_until: AtomicU64::new(0),
             is_last_resort: AtomicBool::new(false),
             is_removed: watch::Sender::new(false),
+            dialing: dialing.clone(),
+            replacements,
+            redialing: tokio::sync::Mutex::new(()),
+            connected: Notify::new(),
             task: Mutex::new(None),
         });
-        let limit = if limit.is_zero() { DEFAULT_DIAL_TIMEOUT } else { limit };
         // The reference is weak, so that dropping the endpoint ends the task.
-        let keep = keep(Arc::downgrade(&endpoint), endpoint.address.clone(), dialer, limit);
+        let keep = keep(Arc::downgrade(&endpoint), dialing, replaced);
         *endpoint.task.lock().unwrap_or_else(PoisonError::into_inner) = Some(tokio::spawn(keep));
         endpoint
     }
@@ -120,6 +155,31 @@ impl Endpoint {
         }
     }
 
+    /// Dials a new connection for all later calls, because the member behind the present connection
+    /// may have failed. Running calls stay on their connection. Returns whether the endpoint has a
+    /// new connection. Dropping the future ends the attempts.
+    pub async fn redial(&self) -> bool {
+        let connected = self.connected.notified();
+        let attempts = async {
+            let _redialing = self.redialing.lock().await;
+            // A member without a quorum is no better than the present connection.
+            let attempt = || async {
+                self.dialing.attempt().await.ok().filter(|connection| !connection.is_last_resort)
+            };
+            if let Some(connection) = first_to_connect(attempt).await
+                && self.replacements.send(connection).await.is_ok()
+            {
+                // Hold the lock until the task has taken the connection into use.
+                std::future::pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = connected => true,
+            () = attempts => false,
+        }
+    }
+
     fn set(&self, sender: Option<Wire>, why: (String, DialFault)) {
         *self.state() = State { sender, why };
         self.changed.notify_waiters();
@@ -134,27 +194,41 @@ impl Drop for Endpoint {
     }
 }
 
-/// Connects, drives the connection, and reconnects when it ends.
+/// Keeps the endpoint connected, and switches to each connection from `replacements`.
 async fn keep(
-    endpoint: std::sync::Weak<Endpoint>,
-    address: Address,
-    dialer: Arc<Dialer>,
-    limit: Duration,
+    endpoint: Weak<Endpoint>,
+    dialing: Dialing,
+    mut replacements: mpsc::Receiver<Connection>,
 ) {
+    let mut first = None;
+    loop {
+        first = tokio::select! {
+            () = reconnect(&endpoint, &dialing, first) => return,
+            Some(connection) = replacements.recv() => Some(connection),
+        };
+    }
+}
+
+/// Connects, or begins with the connection `first`, and reconnects whenever the connection ends.
+/// Returns when the endpoint is dropped.
+async fn reconnect(endpoint: &Weak<Endpoint>, dialing: &Dialing, mut first: Option<Connection>) {
+    let address = &dialing.address;
     let mut pause = PAUSE_FIRST;
     loop {
-        let span = tracing::debug_span!("etch_client.dial", endpoint = address.text);
-        let dialed = tokio::time::timeout(limit, dialer.dial(&address)).instrument(span).await;
+        let dialed = match first.take() {
+            Some(connection) => Ok(connection),
+            None => dialing.attempt().await,
+        };
         let (why, fault) = match dialed {
-            Err(_) => ("timed out".to_owned(), DialFault::Other),
-            Ok(Err(error)) => (text_of(&error), DialFault::of(&error)),
-            Ok(Ok(Connection { sender, driver, is_last_resort })) => {
+            Err(failure) => failure,
+            Ok(Connection { sender, driver, is_last_resort }) => {
                 tracing::debug!(endpoint = address.text, "connected");
                 metrics::counter!("etch_client_connections_total").increment(1);
                 let Some(this) = endpoint.upgrade() else { return };
                 this.is_last_resort.store(is_last_resort, Ordering::Relaxed);
                 let (sender, ended) = Wire::spawn(sender, driver);
                 this.set(Some(sender), Default::default());
+                this.connected.notify_waiters();
                 drop(this);
                 let since = Instant::now();
                 let why = ended.await;
@@ -169,7 +243,7 @@ async fn keep(
         this.set(None, (why, fault));
         drop(this);
         tokio::time::sleep(jittered(pause)).await;
-        pause = longer(pause, limit);
+        pause = longer(pause, dialing.limit);
     }
 }
 

@@ -12,6 +12,7 @@ mod lease;
 mod limits;
 mod manual;
 mod observe;
+mod one_endpoint;
 mod recipes;
 mod secure;
 mod watch;

@@ -37,16 +37,22 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy that forwards to the address `to`.
     pub async fn start(to: &str) -> Proxy {
+        let to = to.to_owned();
+        Proxy::balancer(move || to.clone()).await
+    }
+
+    /// Starts a proxy that asks `pick` for the address of each new connection.
+    pub async fn balancer(mut pick: impl FnMut() -> String + Send + 'static) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address");
         let (mode, seen) = watch::channel(Mode::Pass);
         let open = Arc::new(AtomicUsize::new(0));
-        let to: SocketAddr = to.parse().expect("an address");
         let counter = open.clone();
         let asked = Arc::new(AtomicUsize::new(0));
         let bytes = asked.clone();
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
+                let to: SocketAddr = pick().parse().expect("an address");
                 let seen = seen.clone();
                 let counter = counter.clone();
                 let bytes = bytes.clone();
@@ -58,6 +64,11 @@ impl Proxy {
             }
         });
         Proxy { endpoint: format!("http://{at}"), mode, open, asked, task }
+    }
+
+    /// Returns the proxy's address as `host:port`.
+    pub fn address(&self) -> &str {
+        self.endpoint.trim_start_matches("http://")
     }
 
     /// Sets the mode for all open and future connections.
