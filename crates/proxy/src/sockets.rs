@@ -40,6 +40,9 @@ pub(crate) fn listen(address: &str) -> anyhow::Result<TcpListener> {
 }
 
 /// Connects to an endpoint directly. The timeout starts after the lookup of its name.
+///
+/// Unacknowledged data has only the kernel's limit. The gateway does not know what its connections
+/// carry, and a member that is alive may stop reading for a long time.
 pub(crate) async fn dial(
     host: &str,
     port: u16,

@@ -9,12 +9,13 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use etch_net::{DialOptions, Stream};
+use etch_net::{DialOptions, Stream, keepalive};
 use etch_tls::{DialFault, LastGood};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tonic::body::Body;
 
@@ -153,7 +154,14 @@ impl Dialer {
             Route::Environment => etch_net::Route::Environment,
             Route::Direct => etch_net::Route::Direct(DialOptions::default()),
         };
-        etch_net::connect(address, route, |socket| self.handshake(address, protocol, socket)).await
+        // The request for a page has no pings and may have no timeout. It is too small to wait for a
+        // server that has stopped reading, so the limit ends only the wait for a failed machine.
+        let tune: fn(&TcpStream) = match protocol {
+            HTTP_1 => |socket| keepalive::limit_unacknowledged(socket, keepalive::IDLE),
+            _ => |_| {},
+        };
+        let handshake = |socket| self.handshake(address, protocol, socket);
+        etch_net::connect_tuned(address, route, tune, handshake).await
     }
 
     /// Performs the TLS handshake with the current certificates.
