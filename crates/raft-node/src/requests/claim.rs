@@ -37,14 +37,21 @@ impl Claim {
     }
 
     /// The same user with the current permissions, without another check of its token. A signed
-    /// token that was too old when the user was identified remains outdated.
+    /// token that was too old when the user was identified remains outdated. The claim becomes invalid
+    /// if a newer user has the name.
     pub fn renewed(&self, auth: &Auth) -> Self {
         let revision = auth.revision();
-        let renew = |user: AuthInfo| match self.identified_at {
-            Some(identified_at) if user.revision < identified_at => user,
-            _ => AuthInfo { revision: revision.max(user.revision), ..user },
+        // Read after the revision, so that the view has every user that was added up to the revision.
+        let view = auth.view();
+        let is_replaced = |caller: &AuthInfo| {
+            view.user(&caller.username).is_some_and(|user| !user.existed_at(caller.revision))
         };
-        let user = self.user.clone().map(|user| user.map(renew));
+        let renew = |user: AuthInfo| match self.identified_at {
+            Some(identified_at) if user.revision < identified_at => Ok(user),
+            _ if is_replaced(&user) => Err(Error::InvalidAuthToken),
+            _ => Ok(AuthInfo { revision: revision.max(user.revision), ..user }),
+        };
+        let user = self.user.clone().and_then(|user| user.map(renew).transpose());
         Self { user, identified_at: self.identified_at.map(|_| revision) }
     }
 

@@ -113,7 +113,7 @@ async fn follow(
         if permits.is_none() {
             // The read has succeeded, so the caller has permission, as `admit_call` requires.
             let taken = call.admit_call(&claim, len, || Some(PermitKind::Watchers)).await;
-            permits = Some(taken.map_err(Failure::Limit)?);
+            permits = Some(taken.map_err(Failure::Refused)?);
         }
         let from = revision(read.header.as_ref()) + 1;
         let Some(kv) = read.kvs.into_iter().next() else {
@@ -134,9 +134,9 @@ async fn send(call: &StreamCall, sender: &StreamSender, message: Bytes) -> Resul
 }
 
 /// Waits until a candidate's key is written, or the watcher is canceled.
-async fn wait_for_candidate(caller: &Caller, prefix: &Bytes, from: i64) -> Result<(), Status> {
-    let mut watch = LocalWatch::new(&caller.net);
-    watch.range(caller, prefix, &prefix_end(prefix), from)?;
+async fn wait_for_candidate(caller: &Caller, prefix: &Bytes, from: i64) -> Result<(), Failure> {
+    let mut watch = LocalWatch::new(caller);
+    watch.range(prefix, &prefix_end(prefix), from)?;
     loop {
         for response in watch.next().await? {
             if response.canceled || response.events.iter().any(|e| e.r#type() == EventType::Put) {
@@ -153,9 +153,9 @@ async fn stream_proclamations(
     from: i64,
     call: &StreamCall,
     sender: &StreamSender,
-) -> Result<(), Status> {
-    let mut watch = LocalWatch::new(&caller.net);
-    watch.key(caller, key, from)?;
+) -> Result<(), Failure> {
+    let mut watch = LocalWatch::new(caller);
+    watch.key(key, from)?;
     loop {
         for response in watch.next().await? {
             // The caller may have lost its permission meanwhile.

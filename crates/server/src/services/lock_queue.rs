@@ -46,8 +46,9 @@ pub fn plain(error: Status) -> Status {
 
 /// The error of a call that waits in the queue or observes it.
 pub enum Failure {
-    /// A rule of the limits file refused the call. The status reaches the client unchanged.
-    Limit(Status),
+    /// A rule of the limits file refused the call, or a new user has the name of the caller. The
+    /// status reaches the client unchanged.
+    Refused(Status),
     /// The server stops, and the client should repeat the call.
     Stopped,
     /// Any other error. [`plain`] converts its code for the client.
@@ -63,7 +64,7 @@ impl From<Status> for Failure {
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::Limit(error) => error,
+            Failure::Refused(error) => error,
             Failure::Stopped => Error::Stopped.into(),
             Failure::Other(error) => plain(error),
         }
@@ -73,7 +74,7 @@ impl From<Failure> for Status {
 /// Runs requests on the store with a client's identity.
 #[derive(Clone)]
 pub struct Caller {
-    pub(super) net: Rc<NetThreadState>,
+    net: Rc<NetThreadState>,
     info: CallInfo,
     /// The identity when the call arrived.
     first: Claim,
@@ -106,10 +107,34 @@ impl Caller {
         renewed
     }
 
+    /// Fails if the caller's user was deleted, even if a new user has the same name.
+    fn check_user(&self) -> Result<(), Failure> {
+        let auth = &self.net.member.auth;
+        if !auth.is_enabled() || self.first.is_newest(auth) {
+            return Ok(());
+        }
+        let Ok(Some(caller)) = self.first.user() else { return Ok(()) };
+        let view = auth.view();
+        let user = view.user(&caller.username);
+        if user.is_some_and(|user| user.existed_at(caller.revision)) {
+            return Ok(());
+        }
+        // Report the error that the token gets now, because clients recognize it and log in again.
+        let current = claim::of(&self.net, &self.info);
+        let error = self.net.frontend().check_unchanged(&current).err();
+        let error = error.unwrap_or(Error::PermissionDenied);
+        Err(match user {
+            Some(_) => Failure::Refused(Status::new(Code::Unavailable, error.message())),
+            None => Failure::Other(error.into()),
+        })
+    }
+
     /// Whether the caller may watch this range.
-    pub fn check_watch(&self, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
+    pub fn check_watch(&self, key: &[u8], range_end: &[u8]) -> Result<(), Failure> {
         let check = |view: &View, who: Who<'_>| view.check_watch(who, key, range_end);
-        self.net.frontend().require(&self.renewed(), check)
+        let permission = self.net.frontend().require(&self.renewed(), check);
+        self.check_user()?;
+        Ok(permission.map_err(Status::from)?)
     }
 
     /// Proposes a transaction.
@@ -233,7 +258,7 @@ impl Caller {
         Candidate { prefix, key, .. }: &Candidate,
         created: i64,
     ) -> Result<pb::RangeResponse, Failure> {
-        let _watcher = self.watcher(prefix).map_err(Failure::Limit)?;
+        let _watcher = self.watcher(prefix).map_err(Failure::Refused)?;
         loop {
             // A local read is enough, and saves a read index. This member has applied the caller's
             // key and therefore all older keys in the queue. At worst, a stale read shows an
@@ -244,9 +269,9 @@ impl Caller {
             let mine = self.range_across_elections(&lock_queue::whole(key)).await?;
             let is_queued = lock_queue::still_stands(&mine, created);
             let Some(older) = before.kvs.first().filter(|_| is_queued) else { return Ok(mine) };
-            let mut watch = LocalWatch::new(&self.net);
-            watch.key(self, &older.key, revision(before.header.as_ref()) + 1)?;
-            watch.key(self, key, revision(mine.header.as_ref()) + 1)?;
+            let mut watch = LocalWatch::new(self);
+            watch.key(&older.key, revision(before.header.as_ref()) + 1)?;
+            watch.key(key, revision(mine.header.as_ref()) + 1)?;
             while !watch.next().await?.iter().any(ends_wait) {}
         }
     }
@@ -330,50 +355,46 @@ fn ends_wait(response: &pb::WatchResponse) -> bool {
     response.canceled || response.events.iter().any(|event| event.r#type() == EventType::Delete)
 }
 
-/// A watch stream internal to the server.
-pub struct LocalWatch {
+/// A watch stream that the server runs for a caller.
+pub struct LocalWatch<'c> {
+    caller: &'c Caller,
     registration: Registration,
     state: StreamState,
     out: Vec<OutMessage>,
 }
 
-impl LocalWatch {
+impl<'c> LocalWatch<'c> {
     /// A stream without watchers.
-    pub fn new(net: &Rc<NetThreadState>) -> Self {
+    pub fn new(caller: &'c Caller) -> Self {
+        let net = &caller.net;
         let registration = Registration::new(Rc::clone(net));
         let config = stream_config(net, registration.token);
         let now = net.member.clock.now_ms();
         let state =
             StreamState::new(&net.member.hub, net.doorbell(), registration.token, now, config);
-        Self { registration, state, out: Vec::new() }
+        Self { caller, registration, state, out: Vec::new() }
     }
 
     /// Watches a key from revision `from`, if the caller has permission.
-    pub fn key(&mut self, caller: &Caller, key: &Bytes, from: i64) -> Result<(), Status> {
-        self.range(caller, key, &Bytes::new(), from)
+    pub fn key(&mut self, key: &Bytes, from: i64) -> Result<(), Failure> {
+        self.range(key, &Bytes::new(), from)
     }
 
     /// Watches a range from revision `from`, if the caller has permission.
-    pub fn range(
-        &mut self,
-        caller: &Caller,
-        key: &Bytes,
-        range_end: &Bytes,
-        from: i64,
-    ) -> Result<(), Status> {
+    pub fn range(&mut self, key: &Bytes, range_end: &Bytes, from: i64) -> Result<(), Failure> {
         let create = pb::WatchCreateRequest {
             key: key.clone(),
             range_end: range_end.clone(),
             start_revision: from,
             ..pb::WatchCreateRequest::default()
         };
-        caller.check_watch(key, range_end)?;
-        self.state.create(&create, Ok(()), caller.net.member.store.as_ref());
+        self.caller.check_watch(key, range_end)?;
+        self.state.create(&create, Ok(()), self.caller.net.member.store.as_ref());
         Ok(())
     }
 
-    /// Waits for the next responses.
-    pub async fn next(&mut self) -> Result<Vec<pb::WatchResponse>, Status> {
+    /// Waits for the next responses. Fails once the caller's user is deleted.
+    pub async fn next(&mut self) -> Result<Vec<pb::WatchResponse>, Failure> {
         let member = &self.registration.net.member;
         loop {
             self.state.tick(member.clock.now_ms());
@@ -381,12 +402,11 @@ impl LocalWatch {
                 .state
                 .poll(member.store.as_ref(), POLL_BYTES_MAX, &mut self.out)
                 .map_err(|e| Status::new(Code::Unavailable, e.to_string()))?;
+            // Checked after the poll, so that no event is newer than the check.
+            self.caller.check_user()?;
             if !self.out.is_empty() {
-                return self
-                    .out
-                    .drain(..)
-                    .map(|message| whole(&self.registration.net, &message))
-                    .collect();
+                let responses = self.out.drain(..).map(|message| whole(&self.caller.net, &message));
+                return Ok(responses.collect::<Result<_, _>>()?);
             }
             if more {
                 tokio::task::yield_now().await;

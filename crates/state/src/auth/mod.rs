@@ -80,8 +80,8 @@ pub struct CachedView {
 }
 
 impl Auth {
-    /// Replaces the view with one from a snapshot. Tokens stay valid, unless their user was deleted or has a new
-    /// password.
+    /// Replaces the view with one from a snapshot. Tokens and streams stay valid, unless their user was deleted or
+    /// has a new password.
     pub(crate) fn replace(&self, mut view: View) {
         let before = self.view();
         if before.users.is_empty() {
@@ -89,6 +89,7 @@ impl Auth {
         } else {
             mutant!(StalePermissions, view.keep_permissions(&before));
         }
+        view.recognize_users(&before);
         self.tokens.switch(view.is_enabled());
         self.tokens.drop_users(|name| {
             view.user(name).map(User::password_hash) != before.user(name).map(User::password_hash)

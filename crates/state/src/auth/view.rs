@@ -47,9 +47,21 @@ struct Permissions {
 pub struct User {
     pub(super) row: authpb::User,
     granted: Permissions,
-    /// The auth revision at which the user was added or last changed password. It is not stored: a
-    /// user loaded from the file gets the file's auth revision.
-    password_revision: u64,
+    since: Since,
+}
+
+/// The auth revisions at which a user was added and got its password. They are not stored: a user
+/// loaded from a file gets the file's auth revision for both.
+#[derive(Clone, Copy)]
+struct Since {
+    added: u64,
+    password: u64,
+}
+
+impl Since {
+    fn new(revision: u64) -> Self {
+        Self { added: revision, password: revision }
+    }
 }
 
 /// Omits the password hash.
@@ -70,7 +82,13 @@ impl User {
 
     /// Whether the user is known to have had its present password at this auth revision.
     pub fn had_password_at(&self, revision: u64) -> bool {
-        self.password_revision <= revision
+        self.since.password <= revision
+    }
+
+    /// Whether the user is known to have existed at this auth revision. If not, the name may have
+    /// belonged to another user, who was deleted.
+    pub fn existed_at(&self, revision: u64) -> bool {
+        self.since.added <= revision
     }
 
     /// Whether the user has no password, and can authenticate only with a certificate.
@@ -153,7 +171,7 @@ impl View {
             let row =
                 authpb::User::decode(value).map_err(|e| damaged(format!("a user's row: {e}")))?;
             let granted = granted(&row.roles, &view.roles);
-            let user = User { row, granted, password_revision: view.revision };
+            let user = User { row, granted, since: Since::new(view.revision) };
             view.replace_user(name(key, "user")?, Some(user));
         }
         Ok(view)
@@ -187,6 +205,19 @@ impl View {
             rows.push((RowName::PermissionsOf(name.to_string()), permissions));
         }
         rows
+    }
+
+    /// For a view from a snapshot: takes each user whose password hash is the same as in `before`
+    /// for the same user. A snapshot cannot tell a new password from a new user of the same name, so
+    /// all other users count as new.
+    pub(super) fn recognize_users(&mut self, before: &View) {
+        for (name, old) in &before.users {
+            if let Some(user) = self.users.get_mut(name)
+                && user.row.password == old.row.password
+            {
+                user.since = old.since;
+            }
+        }
     }
 
     /// An injected bug for mutation tests: keeps the old permissions instead of those in the file.
@@ -251,11 +282,12 @@ impl View {
         let value = Bytes::from(row.encode_to_vec());
         batch.put(Bucket::AuthUsers, row.name.clone(), value);
         let granted = granted(&row.roles, &self.roles);
-        let password_revision = match self.user(&name) {
-            Some(old) if old.row.password == row.password => old.password_revision,
-            _ => self.revision + 1,
+        let since = match self.user(&name) {
+            Some(old) if old.row.password == row.password => old.since,
+            Some(old) => Since { password: self.revision + 1, ..old.since },
+            None => Since::new(self.revision + 1),
         };
-        self.replace_user(&name, Some(User { row, granted, password_revision }));
+        self.replace_user(&name, Some(User { row, granted, since }));
     }
 
     /// Deletes a user.
