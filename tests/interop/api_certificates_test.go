@@ -128,7 +128,20 @@ func certificateTable(t testing.TB, usage, other x509.ExtKeyUsage) ([]certificat
 		return leaf
 	}
 	unknown := asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 55555, 1}
+	policies := func(id int, value ...byte) func(*x509.Certificate) {
+		return func(c *x509.Certificate) {
+			asCA(c)
+			c.ExtraExtensions = []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, id}, Critical: true, Value: value}}
+		}
+	}
+	mapping := policies(33, 0x30, 12, 0x30, 10, 6, 3, 42, 3, 4, 6, 3, 42, 3, 5)
 	rows := []certificateRow{
+		{name: "through a CA with inhibitAnyPolicy", shown: through(issue(t, root, "middle", policies(54, 2, 1, 0)), "x")},
+		{name: "through a CA with policyMappings", shown: through(issue(t, root, "middle", mapping), "x")},
+		{name: "through a CA with inhibitPolicyMapping", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x81, 1, 0)), "x")},
+		{name: "requireExplicitPolicy 0", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 0)), "x")},
+		{name: "requireExplicitPolicy 1", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 1)), "x")},
+		{name: "requireExplicitPolicy beyond the chain", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 2)), "x")},
 		{name: "from an authority", shown: plain},
 		{name: "from a stranger", shown: issue(t, issue(t, nil, "root", asCA), "x", nil)},
 		{name: "version 1", shown: version1(t, plain, root)},

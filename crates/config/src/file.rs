@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};
 use crate::note::{Note, NoteKind};
 use crate::table::{self, A_SIZE, Flag, Kind};
-use crate::{Config, extension, urls};
+use crate::{Config, extension, redact, urls};
 
 /// Flags that have no top-level key in the file.
 const NOT_IN_FILE: &[&str] = &[
@@ -172,7 +172,7 @@ impl Reader<'_> {
                     let strict = group.filter(|group| {
                         group.is_strict && !restricts_nothing(&name, &value.value, entries)
                     });
-                    self.unknown(strict, key.line, &path)?;
+                    self.unknown(strict, key.line, &redact::key(&path))?;
                 }
             }
         }

@@ -23,6 +23,7 @@ mod logs;
 mod mode;
 mod note;
 mod parse;
+mod redact;
 mod replica;
 mod start;
 mod summary;

@@ -15,7 +15,7 @@ use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
 use crate::parse::{self, CommandLineError};
 use crate::table::Kind;
-use crate::{Config, check, help, limits, unapplied, unread};
+use crate::{Config, check, help, limits, redact, tls, unapplied, unread};
 
 /// A callback with which the server validates the flags of its optional features, which this crate
 /// cannot validate. The second argument is the environment, with the variables of `--env-file`.
@@ -90,6 +90,18 @@ fn log_reading(log: &Logger, notes: &[Note], args: &[String]) {
 }
 
 pub(super) fn load(
+    args: &[String],
+    env: &[(String, String)],
+    check: Check,
+    on_log: Option<Callback>,
+    notes: &mut Vec<Note>,
+) -> Loaded {
+    let mut loaded = load_unredacted(args, env, check, on_log, notes);
+    redact::outcome(&mut loaded, notes);
+    loaded
+}
+
+fn load_unredacted(
     args: &[String],
     env: &[(String, String)],
     check: Check,
@@ -175,6 +187,7 @@ pub(super) fn load(
         .and_then(|()| check(&config, env))
         .and_then(|()| config.validate(notes));
     unapplied::report(&mut config, ignored, notes);
+    tls::note_skipped_certificates(&config, env, notes);
     if config.check_config {
         let sources = check::sources(&command_line, &env_file, env);
         return check::report(&config, &sources, env_file, validated, notes);

@@ -1,9 +1,13 @@
 //! The TLS flags as options of `etch_tls`, for listeners and for connections to other members.
 
-use etch_os::logging::Logger;
+use std::collections::BTreeSet;
+
+use etch_os::logging::{Level, Logger};
 use etch_os::{log_error, log_info, log_warn};
 use etch_tls::{Event, Options, Version};
+use serde_json::json;
 
+use crate::note::Note;
 use crate::{Config, Tls, Url};
 
 impl Config {
@@ -27,6 +31,7 @@ pub fn options(tls: &Tls, config: &Config) -> anyhow::Result<Options> {
         cipher_suites: config.cipher_suites.clone(),
         min_version: Version::parse(&config.tls_min_version)?.unwrap_or_default(),
         max_version: Version::parse(&config.tls_max_version)?,
+        is_of_member: true,
         ..tls.options.clone()
     })
 }
@@ -45,6 +50,26 @@ pub fn peer_options(config: &Config) -> anyhow::Result<Options> {
         return options(&Tls::default(), config);
     }
     options(&config.peer_tls, config)
+}
+
+/// Warns of the certificates that are not read from the files of the member's own clients: those for
+/// `--auto-join`, discovery and the archive. The ports report their files when they load them.
+pub(super) fn note_skipped_certificates(
+    config: &Config,
+    env: &[(String, String)],
+    notes: &mut Vec<Note>,
+) {
+    let (join, discovery) = (&config.auto_join, &config.discovery);
+    let bundle = env.iter().filter(|(name, _)| name == "AWS_CA_BUNDLE").map(|(_, path)| path);
+    let paths = [&join.cert, &join.cacert, &discovery.cert, &discovery.cacert];
+    let mut paths: BTreeSet<&String> = paths.into_iter().chain(bundle).collect();
+    let peer = &config.peer_tls.options;
+    for path in [&peer.cert_file, &peer.client_cert_file, &peer.trusted_ca_file] {
+        paths.remove(path);
+    }
+    for warning in etch_tls::skipped_certificates(paths.into_iter().map(String::as_str)) {
+        notes.push(Note::new(Level::Warn, "TLS", vec![("warning", json!(warning))]));
+    }
 }
 
 /// Warns of TLS flag combinations that verify certificates differently than an operator would

@@ -354,6 +354,9 @@ impl Files<'_> {
             etch_tls::read_file(Path::new(file))
                 .map_err(|e| bad_args(go::io_error("open", Path::new(file), &e)))?;
         }
+        for warning in etch_tls::skipped_certificates([cert, ca]) {
+            crate::log::line("warn", "TLS", &[("warning", &warning)]);
+        }
         if !cert.is_empty() {
             tls = tls.identity_files(cert, key);
         }

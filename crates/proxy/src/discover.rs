@@ -75,6 +75,9 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> anyhow::Resu
         return Ok(found);
     }
     log_info!(log, "validating discovered SRV endpoints", "srv-server" => what.domain, "endpoints" => urls(&found));
+    for warning in etch_tls::skipped_certificates([what.ca_file]) {
+        log_warn!(log, "TLS", "warning" => warning);
+    }
     let errors = keep_valid(&mut found, what).await;
     if errors.is_empty() {
         log_info!(log, "using validated discovered SRV endpoints", "srv-server" => what.domain, "endpoints" => urls(&found));

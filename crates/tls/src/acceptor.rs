@@ -17,6 +17,7 @@ use crate::files;
 use crate::identity::{identity, none_spoken, provider, versions};
 use crate::options::Options;
 use crate::own_trust::LostTrust;
+use crate::pem_text::REVOCATION_LIST;
 use crate::verifier::{Allowed, Clients};
 use crate::watched::{Event, EventCallback, Texts, Watched};
 
@@ -131,11 +132,11 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
     let provider = provider(&options.cipher_suites);
     let cert = texts.of(&options.cert_file);
     let key = texts.of(&options.key_file);
-    let own = identity(cert, key, &provider, tell)?;
+    let own = identity(cert, key, options, &provider, tell)?;
     if !options.client_cert_file.is_empty() {
         let cert = texts.of(&options.client_cert_file);
         let key = texts.of(&options.client_key_file);
-        identity(cert, key, &provider, tell)?;
+        identity(cert, key, options, &provider, tell)?;
     }
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions(options.min_version, options.max_version))
@@ -148,7 +149,7 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
         trusted = Arc::new(if file.is_empty() {
             files::trusted_by_system()
         } else {
-            files::trusted(texts.of(file))?
+            files::trusted(texts.of(file), tell)?
         });
         if trusted.is_empty() {
             bail!(
@@ -158,6 +159,7 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
         let revoked = if list.is_empty() {
             Revoked::default()
         } else {
+            files::warn_of_skipped(texts.of(list), REVOCATION_LIST, tell);
             Revoked::parse(texts.of(list).text).map_err(|why| anyhow!("{list}: {why}"))?
         };
         let trusted = Arc::clone(&trusted);

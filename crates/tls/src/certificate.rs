@@ -1,10 +1,18 @@
 //! Parses a certificate into the fields that validation needs: issuer, key, usages and validity.
 
+use std::borrow::Cow;
+
+use x509_parser::asn1_rs::{Oid, Tag, oid};
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::prelude::{FromDer, GeneralName, NameConstraints, X509Certificate, X509Version};
+use x509_parser::prelude::{
+    FromDer, GeneralName, NameConstraints, X509Certificate, X509Name, X509Version,
+};
 
 use crate::constraints;
 use crate::signature::{Algorithms, Signature};
+
+/// The policy `anyPolicy` of RFC 5280.
+const ANY_POLICY: Oid<'static> = oid!(2.5.29.32.0);
 
 /// Why a certificate cannot be parsed or is revoked, with the message of Go or etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,6 +30,9 @@ pub(crate) enum X509Error {
     /// An extension of the certificate cannot be parsed. Holds the extension's object identifier.
     #[error("x509: malformed extension {0}")]
     MalformedExtension(String),
+    /// The subject's common name cannot be decoded. Holds the reason.
+    #[error("x509: cannot decode the common name: {0}")]
+    CommonName(&'static str),
     #[error("x509: cannot parse IP address of length {0}")]
     AddressLength(usize),
     /// The certificate is in the revocation list. Holds its serial number in hexadecimal.
@@ -36,6 +47,41 @@ pub(crate) fn decode(der: &[u8]) -> Result<X509Certificate<'_>, X509Error> {
         Ok(_) => Err(X509Error::TrailingData),
         Err(error) => Err(X509Error::Malformed(error.to_string())),
     }
+}
+
+/// Returns the subject's last common name, which is the one that Go uses. The result is empty if the
+/// subject has no common name.
+///
+/// # Errors
+/// The name cannot be decoded.
+pub fn common_name(subject: &X509Name<'_>) -> anyhow::Result<String> {
+    Ok(decode_common_name(subject)?.into_owned())
+}
+
+fn decode_common_name<'a>(subject: &X509Name<'a>) -> Result<Cow<'a, str>, X509Error> {
+    let Some(name) = subject.iter_common_name().last() else { return Ok("".into()) };
+    let bytes = name.attr_value().data;
+    let decoded = match name.attr_value().tag() {
+        // Go reads a T61String as Latin-1.
+        Tag::T61String => Ok(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => decode_ucs2(bytes).map(Cow::Owned).ok_or("invalid BMPString"),
+        Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::NumericString => {
+            std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|_| "invalid UTF-8 string")
+        }
+        _ => Err("unsupported string type"),
+    };
+    decoded.map_err(X509Error::CommonName)
+}
+
+/// Decodes a BMPString as Go does: a terminating zero is removed, and surrogates and noncharacters
+/// are invalid.
+fn decode_ucs2(bytes: &[u8]) -> Option<String> {
+    let units = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).chunks(2);
+    let decode = |unit: &[u8]| match u16::from_be_bytes(unit.try_into().ok()?) {
+        0xfdd0..=0xfdef | 0xfffe | 0xffff => None,
+        point => char::from_u32(point.into()),
+    };
+    units.map(decode).collect()
 }
 
 /// Strips the leading zero bytes from a big-endian integer.
@@ -57,8 +103,9 @@ pub(crate) struct Certificate<'a> {
     pub public_key: &'a [u8],
     /// The serial number, without leading zeros.
     pub serial: &'a [u8],
-    /// The subject's last common name, which is the one that Go uses.
-    pub common_name: &'a str,
+    /// The subject's last common name, which is the one that Go uses. An error matters only where
+    /// the name is used, and so not for a CA.
+    pub common_name: Result<Cow<'a, str>, X509Error>,
     /// The subject alternative names.
     pub names: Vec<GeneralName<'a>>,
     /// The certificate's `notBefore` and `notAfter` times, in Unix seconds.
@@ -71,6 +118,9 @@ pub(crate) struct Certificate<'a> {
     pub purposes: Option<Purposes>,
     /// The name constraints on the certificates that this CA issues.
     pub constraints: Option<NameConstraints<'a>>,
+    /// The value `requireExplicitPolicy` of a critical extension `policyConstraints`. A chain that has
+    /// at least this many certificates below this one requires an explicit policy.
+    pub explicit_policy_after: Option<u32>,
     /// Whether the certificate has an unsupported critical extension.
     pub has_unknown_critical: bool,
     signature: Signature<'a>,
@@ -102,7 +152,6 @@ impl<'a> Certificate<'a> {
             return Err(X509Error::AlgorithmMismatch);
         }
         let tbs = &cert.tbs_certificate;
-        let common_name = tbs.subject.iter_common_name().last();
         let version3 = tbs.version == X509Version::V3;
         let mut parsed = Certificate {
             der,
@@ -110,13 +159,14 @@ impl<'a> Certificate<'a> {
             issuer: tbs.issuer.as_raw(),
             public_key: tbs.subject_pki.raw,
             serial: without_leading_zeros(tbs.raw_serial()),
-            common_name: common_name.and_then(|name| name.as_str().ok()).unwrap_or(""),
+            common_name: decode_common_name(&tbs.subject),
             names: Vec::new(),
             validity: (tbs.validity.not_before.timestamp(), tbs.validity.not_after.timestamp()),
             authority: if version3 { Authority::No } else { Authority::Unknown },
             path_length: None,
             purposes: None,
             constraints: None,
+            explicit_policy_after: None,
             has_unknown_critical: false,
             signature: Signature::of(der).ok_or(X509Error::MalformedSignature)?,
         };
@@ -156,8 +206,21 @@ impl<'a> Certificate<'a> {
                         extension.critical && !constraints::are_known(constraints);
                     self.constraints = Some(constraints.clone());
                 }
-                // No policy is ever required, so a certificate's policies do not matter.
+                ParsedExtension::PolicyConstraints(constraints) => {
+                    self.explicit_policy_after =
+                        constraints.require_explicit_policy.filter(|_| extension.critical);
+                }
+                // RFC 5280 forbids mapping from or to `anyPolicy`.
+                ParsedExtension::PolicyMappings(policies) => {
+                    self.has_unknown_critical |= extension.critical
+                        && policies.mappings.iter().any(|mapping| {
+                            mapping.issuer_domain_policy == ANY_POLICY
+                                || mapping.subject_domain_policy == ANY_POLICY
+                        });
+                }
+                // Policies matter only in a chain that requires an explicit policy, which is refused.
                 ParsedExtension::CertificatePolicies(_)
+                | ParsedExtension::InhibitAnyPolicy(_)
                 | ParsedExtension::CRLDistributionPoints(_) => {}
                 ParsedExtension::ParseError { .. } => {
                     return Err(X509Error::MalformedExtension(extension.oid.to_string()));

@@ -169,7 +169,7 @@ impl<'s> Search<'s> {
                 true => "certificate is not authorized to sign other certificates".to_owned(),
                 false => format!(
                     "certificate signed by unknown authority ({:?} is trusted for itself alone: it is no CA)",
-                    parent.common_name
+                    parent.common_name.as_deref().unwrap_or("the issuer")
                 ),
             }));
         }
@@ -189,13 +189,21 @@ impl<'s> Search<'s> {
         Ok(())
     }
 
-    /// Checks the extended key usages and name constraints of a complete chain.
+    /// Checks the extended key usages, policy constraints and name constraints of a complete chain.
     fn check_whole(
         &self,
         chain: &[&Certificate<'_>],
         root: &Certificate<'_>,
     ) -> Result<(), CertificateError> {
         check_purpose(chain.iter().copied().chain([root]), self.purpose)?;
+        for (below, cert) in chain.iter().copied().chain([root]).enumerate() {
+            if cert.explicit_policy_after.is_some_and(|after| below >= after as usize) {
+                return Err(invalid(format!(
+                    "the extension policyConstraints of {:?} sets requireExplicitPolicy, which is not supported",
+                    Anchor::of(cert).name()
+                )));
+            }
+        }
         let authorities = chain.iter().copied().skip(1).chain([root]).enumerate();
         for (below, authority) in authorities {
             let Some(limits) = &authority.constraints else { continue };

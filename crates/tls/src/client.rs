@@ -47,12 +47,12 @@ impl Client<'_> {
     ) -> anyhow::Result<(ClientConfig, Arc<Trusted>)> {
         let provider = provider(&options.cipher_suites);
         let own = match self.identity {
-            Some((cert, key)) => Some(identity(cert, key, &provider, tell)?),
+            Some((cert, key)) => Some(identity(cert, key, options, &provider, tell)?),
             None => None,
         };
         let trusted = match self.trust {
             Trust::System => Some(Arc::new(files::trusted_by_system())),
-            Trust::Only(pem) => Some(Arc::new(files::trusted(pem)?)),
+            Trust::Only(pem) => Some(Arc::new(files::trusted(pem, tell)?)),
             Trust::Anyone => None,
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))

@@ -13,7 +13,8 @@ use x509_parser::time::ASN1Time;
 use crate::certificate::Certificate;
 use crate::ciphers;
 use crate::files::{self, Named};
-use crate::options::Version;
+use crate::options::{Options, Version};
+use crate::pem_text::{CERTIFICATE, skipped};
 use crate::reasons::rfc3339;
 use crate::watched::Event;
 
@@ -21,11 +22,18 @@ use crate::watched::Event;
 pub(crate) fn identity(
     cert: Named<'_>,
     key: Named<'_>,
+    options: &Options,
     provider: &CryptoProvider,
     tell: &dyn Fn(Event),
 ) -> anyhow::Result<CertifiedKey> {
     let cert_file = cert.name;
     let key_file = key.name;
+    for block in skipped(cert, CERTIFICATE) {
+        if options.is_of_member && block.spoils_first() {
+            bail!("{block}");
+        }
+        tell(Event::Warning(block.to_string()));
+    }
     let chain = files::chain(cert)?;
     let key = files::key(key)?;
     let key = provider
@@ -33,6 +41,9 @@ pub(crate) fn identity(
         .load_private_key(key)
         .map_err(|error| anyhow!("{key_file}: tls: failed to parse private key: {error}"))?;
     let leaf = Certificate::parse(&chain[0]).map_err(|why| anyhow!("{cert_file}: {why}"))?;
+    if let Err(why) = &leaf.common_name {
+        bail!("{cert_file}: {why}");
+    }
     if key.public_key().is_some_and(|own| own.as_ref() != leaf.public_key) {
         bail!("{key_file}: tls: private key does not match public key of {cert_file}");
     }

@@ -25,7 +25,8 @@ impl Leaf {
 
     /// Extracts the names from a parsed certificate.
     pub(crate) fn of(cert: &Certificate<'_>) -> Result<Leaf, X509Error> {
-        let mut leaf = Leaf { common_name: cert.common_name.to_owned(), ..Leaf::default() };
+        let common_name = cert.common_name.clone()?.into_owned();
+        let mut leaf = Leaf { common_name, ..Leaf::default() };
         for name in &cert.names {
             match name {
                 GeneralName::DNSName(name) => leaf.dns_names.push((*name).to_owned()),

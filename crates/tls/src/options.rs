@@ -38,6 +38,9 @@ pub struct Options {
     pub max_version: Option<Version>,
     /// Whether ALPN chooses HTTP/1.1 for a client that offers HTTP/2 as well.
     pub prefers_http1: bool,
+    /// Whether the certificate is that of a member or replica. A chain that lacks the line break after
+    /// its first certificate is then an error, as in etcd, and not only a warning.
+    pub is_of_member: bool,
 }
 
 /// A supported TLS protocol version.

@@ -133,6 +133,11 @@ impl Tls {
             Some((cert, key)) => Some((read(cert)?, read(key)?)),
             None => None,
         };
+        for pem in identity.iter().map(|(cert, _)| cert).chain(&ca) {
+            for warning in named(pem).skipped_certificates() {
+                tracing::warn!("{warning}");
+            }
+        }
         let client = etch_tls::Client {
             identity: identity.as_ref().map(|(cert, key)| (named(cert), named(key))),
             trust: match &ca {

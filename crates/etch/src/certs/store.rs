@@ -57,6 +57,10 @@ impl Store {
         let cert = read_certificates(&path)?.into_iter().find(|cert| cert.has_key(&key));
         let cert =
             cert.ok_or_else(|| anyhow!("{} has no certificate for {CA_KEY}", path.display()))?;
+        for warning in etch_tls::skipped_certificates(path.to_str()) {
+            // A failure to write to standard error cannot be reported.
+            let _ = writeln!(io::stderr(), "Warning: {warning}");
+        }
         if !cert.is_current {
             let why = "the CA has expired or is not valid yet; check this machine's clock";
             bail!("{}: {why}", path.display());
@@ -162,7 +166,9 @@ pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>> {
 }
 
 fn read_key(path: &Path) -> Result<KeyPair> {
-    KeyPair::from_pem(&read(path)?).map_err(|why| anyhow!("{}: {why}", path.display()))
+    let block = etch_tls::first_block(read(path)?.as_bytes());
+    let key = block.and_then(|(_, der)| Ok(KeyPair::try_from(der.as_slice())?));
+    key.map_err(|why| anyhow!("{}: {why}", path.display()))
 }
 
 fn read(path: &Path) -> Result<String> {

@@ -52,7 +52,7 @@ impl Certificate {
 
     fn parse(block: &Pem) -> Result<Self> {
         let cert = block.parse_x509()?;
-        let name = cert.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
+        let common_name = etch_tls::common_name(cert.subject())?;
         let names = cert.subject_alternative_name()?;
         let hosts = names.iter().flat_map(|n| &n.value.general_names).filter_map(host).collect();
         let key_id = cert.extensions().iter().find_map(|e| match e.parsed_extension() {
@@ -62,7 +62,7 @@ impl Certificate {
         let seconds =
             cert.validity().not_after.timestamp() - cert.validity().not_before.timestamp();
         Ok(Self {
-            subject: Subject { common_name: name.unwrap_or_default().to_owned(), hosts },
+            subject: Subject { common_name, hosts },
             not_after: cert.validity().not_after,
             days: ((seconds - BACKDATE) / DAY).clamp(1, CA_DAYS),
             is_current: cert.validity().is_valid(),

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
@@ -10,7 +10,7 @@ use etch_client::Tls;
 use etch_net::{Address, Route, Stream, Target};
 use etch_os::log_warn;
 use etch_os::logging::Logger;
-use etch_tls::LastGood;
+use etch_tls::{LastGood, skipped_certificates};
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 
@@ -30,15 +30,29 @@ pub(super) struct Dialer {
     pub(super) tls: Option<Tls>,
     /// The files of the proxy's certificate and key.
     pub(super) identity: Option<(String, String)>,
+    /// The files of the proxy's certificate and of the trusted CAs.
+    pub(super) certificate_files: Vec<String>,
     pub(super) last_good: LastGood<Arc<ClientConfig>>,
+    /// The warnings about `certificate_files` at the last load, which are not logged again.
+    pub(super) warnings: Mutex<Vec<String>>,
 }
 
 impl Dialer {
     /// Loads the TLS files. If they are invalid, returns the last valid configuration.
     pub(super) fn load(&self, log: &Logger) -> anyhow::Result<Arc<ClientConfig>> {
+        self.warn_of_skipped_certificates(log);
         self.last_good.or_last(self.read(), |why| {
             log_warn!(log, "failed to reload TLS files; those of before are kept", "error" => why);
         })
+    }
+
+    fn warn_of_skipped_certificates(&self, log: &Logger) {
+        let found = skipped_certificates(self.certificate_files.iter().map(String::as_str));
+        let mut logged = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        for warning in found.iter().filter(|warning| !logged.contains(warning)) {
+            log_warn!(log, "TLS", "warning" => warning);
+        }
+        *logged = found;
     }
 
     fn read(&self) -> anyhow::Result<Arc<ClientConfig>> {

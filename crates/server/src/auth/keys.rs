@@ -10,6 +10,7 @@ use aws_lc_rs::signature::{
     self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair as _, ParsedPublicKey,
     RsaEncoding, RsaKeyPair, VerificationAlgorithm,
 };
+use etch_tls::first_block;
 
 /// The reason why a token cannot be signed. The messages are those of etcd.
 #[derive(Debug, thiserror::Error)]
@@ -160,8 +161,7 @@ impl Keys {
 
 impl Signer {
     fn parse(method: Method, file: &[u8]) -> anyhow::Result<Self> {
-        let pem = pem::parse(file).map_err(|e| anyhow!("the private key's file: {e}"))?;
-        let der = pem.contents();
+        let (_, der) = &first_block(file).map_err(|e| anyhow!("the private key's file: {e}"))?;
         let refused = |e: KeyRejected| anyhow!("the private key is refused: {}", explain(e));
         let private = match method {
             Method::Rsa(encoding) => {
@@ -207,11 +207,11 @@ fn parse_public(
     verify: &'static dyn VerificationAlgorithm,
     file: &[u8],
 ) -> anyhow::Result<ParsedPublicKey> {
-    let pem = pem::parse(file).map_err(|e| anyhow!("the public key's file: {e}"))?;
-    let key = if pem.tag() == "CERTIFICATE" && !matches!(method, Method::Ed) {
-        etch_tls::public_key(pem.contents()).map_err(|e| anyhow!("the public key's file: {e}"))?
+    let (label, der) = first_block(file).map_err(|e| anyhow!("the public key's file: {e}"))?;
+    let key = if label == "CERTIFICATE" && !matches!(method, Method::Ed) {
+        etch_tls::public_key(&der).map_err(|e| anyhow!("the public key's file: {e}"))?
     } else {
-        pem.contents().to_vec()
+        der
     };
     let refused = |e: KeyRejected| anyhow!("the public key is refused: {}", explain(e));
     let key = ParsedPublicKey::new(verify, &key).map_err(refused)?;

@@ -1,0 +1,89 @@
+//! Removes passwords from the messages about other settings.
+//!
+//! After a missing quote, line break or blank, a value or key includes the text that follows it in
+//! the environment file or the configuration file. That text can be the setting of a password.
+
+use serde_json::Value;
+
+use crate::loaded::Loaded;
+use crate::note::Note;
+
+/// The ends of the names of all settings whose values are secret, in lower case and with dashes.
+const SECRET_NAMES: [&str; 4] =
+    ["password", "discovery-user", "secret-access-key", "session-token"];
+
+/// Redacts the result of loading the configuration, and the notes about it.
+pub(super) fn outcome(loaded: &mut Loaded, notes: &mut [Note]) {
+    match loaded {
+        Loaded::Serve(config, _) => {
+            config.unapplied.iter_mut().for_each(|text| *text = message(text));
+        }
+        Loaded::Print(text) | Loaded::Complain(text, _) | Loaded::Refuse(text) => {
+            *text = message(text);
+        }
+    }
+    for (_, value) in notes.iter_mut().flat_map(|note| &mut note.fields) {
+        if let Value::String(text) = value {
+            *text = message(text);
+        }
+    }
+}
+
+/// Hides the rest of each line after `NAME=`, where the name is that of a secret. `NAME:` counts only
+/// after a quote, because messages also use that form to name a setting.
+fn message(text: &str) -> String {
+    let redact = |line: &str| {
+        let quote = line.find('"').unwrap_or(line.len());
+        let is_assignment = |end: &usize| {
+            let rest = &line[*end..];
+            rest.starts_with('=') || (*end > quote && rest.starts_with(':'))
+        };
+        match ends_of_names(line).into_iter().filter(is_assignment).min() {
+            Some(end) => format!("{}***", &line[..=end]),
+            None => line.to_owned(),
+        }
+    };
+    text.split('\n').map(redact).collect::<Vec<_>>().join("\n")
+}
+
+/// An unknown key of the configuration file as it may be shown. `password:secret` is a single key in
+/// YAML, because no blank follows the colon.
+pub(super) fn key(key: &str) -> String {
+    let is_separated = |end: &usize| key[*end..].starts_with([':', '=', ' ']);
+    match ends_of_names(key).into_iter().filter(is_separated).min() {
+        Some(end) => format!("{}***", &key[..=end]),
+        None => key.to_owned(),
+    }
+}
+
+/// The offsets in `text` at which the name of a secret ends.
+fn ends_of_names(text: &str) -> Vec<usize> {
+    let text = text.to_ascii_lowercase().replace('_', "-");
+    let names = SECRET_NAMES.iter().flat_map(|name| text.match_indices(name));
+    names.map(|(at, name)| at + name.len()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_value_of_a_secret_is_hidden() {
+        for (text, want) in [
+            (
+                "bad \"1 ETCD_DISCOVERY_PASSWORD=x\"\nmore",
+                "bad \"1 ETCD_DISCOVERY_PASSWORD=***\nmore",
+            ),
+            ("a: found \"é discovery-user: a:x\"", "a: found \"é discovery-user:***"),
+        ] {
+            assert_eq!(message(text), want);
+        }
+        for text in
+            ["f:1: discovery-password: expected a text", "\"a\" --auto-join-password-file: b"]
+        {
+            assert_eq!(message(text), text);
+        }
+        assert_eq!(key("auth.password:x"), "auth.password:***");
+        assert_eq!(key("password-file"), "password-file");
+    }
+}

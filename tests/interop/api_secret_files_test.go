@@ -1,0 +1,170 @@
+package interop
+
+// Every reader of a secret gets malformed files, and must not print the secret.
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// marked is the secret. It is valid base64, and is searched for without regard to case.
+const marked = "Geheimnis0Geheimnis1"
+
+func checkNotPrinted(t *testing.T, what, out string) {
+	t.Helper()
+	if strings.Contains(strings.ToLower(out), "geheimnis") {
+		t.Errorf("%s prints the secret:\n%s", what, out)
+	}
+}
+
+// outputOfStart returns what a server prints until it serves or exits.
+func outputOfStart(t *testing.T, env []string, flags ...string) string {
+	t.Helper()
+	s := newServer(t, "etch", flags...)
+	s.Env = env
+	s.Launch(t)
+	if s.awaitReady() == nil {
+		fine(t, s.cmd.Process.Kill())
+	}
+	<-s.exited
+	return s.Log.String()
+}
+
+func malformedKeys() []string {
+	const begin, end = "-----BEGIN PRIVATE KEY-----", "-----END PRIVATE KEY-----"
+	return []string{
+		begin + "\n" + marked + "\n\n" + end + "\n",
+		begin + "\n" + marked + "!\n" + end + "\n",
+		begin + "\n" + marked + "\n",
+		begin + marked + "\n" + marked + "\n",
+		"-----BEGIN PRIVATE KEY\n" + marked + "\n" + end + "\n",
+		begin + "\n" + marked + "\n-----END " + marked + "-----\n",
+		begin + "\n" + marked + "\xff\n" + end + "\n",
+		"AGE-SECRET-KEY-1" + strings.ToUpper(marked) + "\n",
+	}
+}
+
+func TestSecretsInMalformedKeyFiles(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority(t, "ours")
+	own := ca.sign(t, "server", nil)
+	etch, ctl, nowhere := programs["etch"], asEtcdctl(t), freeURL(t)
+	certs := filepath.Join(t.TempDir(), "certs")
+	ok[string](t)(run(t, "", etch, "certs", "create", "--dir", certs))
+	for _, text := range malformedKeys() {
+		file := fileWith(t, text)
+		archive := []string{"--archive-url=file://" + t.TempDir(), "--archive-key-file=" + file}
+		for _, flags := range [][]string{
+			{"--listen-client-urls=https://127.0.0.1:0", "--cert-file=" + own.cert, "--key-file=" + file},
+			{"--listen-client-urls=https://127.0.0.1:0", "--cert-file=" + file, "--key-file=" + own.key},
+			{"--peer-cert-file=" + own.cert, "--peer-key-file=" + file},
+			{"--auth-token=jwt,sign-method=ES256,priv-key=" + file},
+			{"--auth-token=jwt,sign-method=RS256,pub-key=" + file},
+			archive,
+		} {
+			checkNotPrinted(t, flags[len(flags)-1], outputOfStart(t, nil, flags...))
+			out, _ := run(t, "", append([]string{etch, "--check-config"}, flags...)...)
+			checkNotPrinted(t, "--check-config", out)
+		}
+		fine(t, os.WriteFile(filepath.Join(certs, "ca.key"), []byte(text), 0o600))
+		for _, command := range [][]string{
+			{ctl, "--endpoints=" + nowhere, "--cert=" + own.cert, "--key=" + file, "get", "k"},
+			{etch, "grpc-proxy", "start", "--listen-addr=127.0.0.1:0", "--endpoints=" + nowhere, "--cert-file=" + own.cert, "--key-file=" + file},
+			{etch, "certs", "add", "--dir", certs, "--user", "ann"},
+			append([]string{etch, "archive", "list"}, archive...),
+		} {
+			out, err := run(t, "", command...)
+			if err == nil || !strings.Contains(out, file) && !strings.Contains(out, "ca.key") {
+				t.Errorf("%v does not refuse the file: %v\n%s", command, err, out)
+			}
+			checkNotPrinted(t, strings.Join(command, " "), out)
+		}
+	}
+}
+
+func TestSecretsInMalformedPasswordFiles(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch", "--bcrypt-cost=4")
+	for _, text := range []string{marked + "\xff", marked + "\x00", byteOrderMark + marked + " \n" + marked, strings.Repeat(marked, 10)} {
+		file := fileWith(t, text)
+		for _, command := range [][]string{
+			{programs["etch"], "--check-config", "--name=a", "--auto-join=a=" + peerURL, "--auto-join-password-file=" + file},
+			{asEtcdctl(t), "--endpoints=" + s.Endpoint(), "user", "add", "ann", "--new-user-password-file=" + file},
+		} {
+			out, _ := run(t, "", command...)
+			if strings.Contains(out, "not defined") || strings.Contains(out, "unknown flag") {
+				t.Fatal(out)
+			}
+			checkNotPrinted(t, strings.Join(command, " "), out)
+		}
+	}
+}
+
+func TestSecretsInMalformedSettings(t *testing.T) {
+	t.Parallel()
+	const variable = "ETCD_DISCOVERY_PASSWORD=" + marked
+	for _, text := range []string{
+		"export " + variable,
+		byteOrderMark + variable,
+		variable + "\xff",
+		variable + " # comment\n" + variable,
+		"ETCD_DISCOVERY_PASSWORD: " + marked,
+		"ETCD_DISCOVERY_PASWORD=" + marked,
+		"ETCD_HEARTBEAT_INTERVAL=100 " + variable,
+		"ETCD_LOG_LEVEL=\"info\n" + variable,
+		"ETCD_MEMORY_LIMIT=1GiB\\\n" + variable,
+		"ETCD_LISTEN_CLIENT_URLS='http://127.0.0.1:1\nAWS_SECRET_ACCESS_KEY=" + marked,
+	} {
+		out, _ := run(t, "", programs["etch"], "--check-config", "--env-file="+fileWith(t, text+"\n"))
+		checkNotPrinted(t, text, out)
+	}
+	// systemd passes such values to the server.
+	for _, value := range []string{"ETCD_HEARTBEAT_INTERVAL=100 ", "ETCD_MEMORY_LIMIT=1GiB\n", "ETCD_UNKNOWN=1 "} {
+		checkNotPrinted(t, value, outputOfStart(t, []string{value + variable}))
+	}
+	for _, text := range []string{
+		"discovery-config: {auth: {password:" + marked + "}}",
+		"discovery-config:\n  auth:\n    password:" + marked,
+		"discovery-config:\n  auth:\n    password: \"" + marked,
+		"discovery-config:\n  auth:\n    password: *" + marked,
+		"discovery-config:\n  auth:\n    password: [" + marked + "]",
+		"discovery-config:\n  auth:\n    password: {" + marked + "}",
+		"discovery-config:\n  auth:\n    password: !" + marked + "!x y",
+		"discovery-config:\n  auth:\n    password: " + marked + ": x",
+		"discovery-config:\n  auth:\n    password: " + marked + "\xff",
+		"discovery-config:\n  auth:\n    pasword: " + marked,
+		"discovery-config:\n  dial-timeout: 1s\n    password:" + marked,
+		"heartbeat-interval: '100\n  discovery-password: " + marked + "'",
+		"listen-client-urls: 'http://127.0.0.1:1\n  discovery-password: " + marked + "'",
+		malformedKeys()[0],
+	} {
+		out, _ := run(t, "", programs["etch"], "--check-config", "--config-file="+fileWith(t, text+"\n"))
+		checkNotPrinted(t, text, out)
+	}
+}
+
+// Signing keys load in the forms that etcd accepts, and in those that earlier releases of etch have accepted.
+func TestSignedTokensWithOddKeyFiles(t *testing.T) {
+	t.Parallel()
+	private, public, _ := keyFiles(t, "ES256")
+	for name, row := range map[string]struct {
+		edit     *strings.Replacer
+		programs []string
+	}{
+		"an empty line": {strings.NewReplacer("-----END", "\n-----END"), []string{"etcd", "etch"}},
+		"a header":      {strings.NewReplacer("-----\nM", "-----\nComment: a\nM"), []string{"etcd", "etch"}},
+		"a single line": {strings.NewReplacer("\n", " ", "-----BEGIN", byteOrderMark+"-----BEGIN"), []string{"etch"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			edited := func(path string) string { return fileWith(t, row.edit.Replace(fileText(t, path))) }
+			flag := "--auth-token=jwt,sign-method=ES256,priv-key=" + edited(private) + ",pub-key=" + edited(public)
+			for _, program := range row.programs {
+				s := connect(t, startServer(t, program, flag, "--bcrypt-cost=4", "--unsafe-no-fsync"))
+				s.must(t, s.enableAuth(t), "KV/Put", put("k", ""))
+			}
+		})
+	}
+}
