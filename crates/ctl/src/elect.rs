@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use etch_api::lock_queue;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::concurrency::{Election, Session};
 use etch_client::{Error, GetResponse, pb};
@@ -49,7 +50,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             return result;
         }
         let result = tokio::select! {
-            result = observe(&ctl, &election) => result,
+            result = observe(&ctl, &election, name) => result,
             () = signals.wait() => Ok(()),
         };
         // No client waits for this lease, so its revocation gets little time.
@@ -89,10 +90,11 @@ fn lost(error: Error) -> Failure {
 }
 
 /// Prints the leader's key and value whenever the leader or its value changes.
-async fn observe(ctl: &Ctl, election: &Election) -> Result<(), Failure> {
+async fn observe(ctl: &Ctl, election: &Election, name: &str) -> Result<(), Failure> {
     // Observed leaders come without a response header. Fetch one header and reuse it, because the
-    // responding member stays the same.
-    let asked = ctl.client.get("\0").count_only().serializable().await.map_err(failed)?;
+    // responding member stays the same. The user may have no permission outside the election's prefix.
+    let key = lock_queue::prefix(&words::bytes(name));
+    let asked = ctl.client.get(key).count_only().serializable().await.map_err(failed)?;
     let header = asked.header.unwrap_or_default();
     let mut leaders = election.observe();
     while let Some(leader) = leaders.next().await {
