@@ -404,12 +404,12 @@ impl Replay<'_> {
 
     /// Commits `changes`, finishes pending compactions, removes free space and closes the database.
     /// Without shrinking, the file could exceed a quota that the original cluster stayed within.
-    /// Returns the file and the size of the database.
+    /// Returns the file and its last commit.
     pub(crate) fn finish(
         mut self,
         changes: &mut Batch,
         watcher: &mut dyn Watcher,
-    ) -> Result<(TempFile, u64), Error> {
+    ) -> Result<(TempFile, Snapshot), Error> {
         let path = self.file.at.path.clone();
         let local = Error::local(&path);
         drop(self.state);
@@ -424,7 +424,7 @@ impl Replay<'_> {
             step.map_err(&local)?;
             watcher.step(Step::Applied(0))?;
         }
-        Ok((self.file, self.backend.size()))
+        Ok((self.file, self.backend.snapshot()))
     }
 
     fn local(&self, error: io::Error) -> Error {

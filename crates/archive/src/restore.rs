@@ -1,7 +1,9 @@
 //! Turns a rebuilt state into a snapshot file for a new cluster.
 
+use std::io;
+
 use etch_disk::backend::{Batch, Bucket};
-use etch_disk::fs::Open;
+use etch_disk::fs::{File, Open};
 use etch_state::offline;
 use etch_state::raise::{Cause, LastRaise, raise_revision};
 
@@ -10,6 +12,8 @@ use crate::sha256::Sha256;
 use crate::{Archive, Error, Mark, Step, Target, Watcher, Workspace};
 
 const PIECE: usize = 1 << 20;
+/// The unit in which the file is compared and rewritten.
+const BLOCK: usize = 4096;
 
 /// The result of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,14 +62,17 @@ impl Archive {
         });
         let raised = raised.transpose().map_err(&local)?;
         drop(database);
-        let (temporary, size) = replay.finish(&mut batch, watcher)?;
+        let (temporary, database) = replay.finish(&mut batch, watcher)?;
+        let size = database.size();
 
         let file = to.disk.open(&to.path, Open::Write).map_err(&local)?;
         file.set_len(size).map_err(&local)?;
         let mut sum = Sha256::new();
         let mut piece = vec![0; PIECE];
         let mut done = 0;
-        while let read @ 1.. = file.read_at(&mut piece, done).map_err(&local)? {
+        while let read @ 1.. = database.read_at(done, &mut piece).map_err(&local)? {
+            // The replay's compactions have left their values in the file's free pages.
+            write_differences(file.as_ref(), &piece[..read], done).map_err(&local)?;
             sum.update(&piece[..read]);
             done += read as u64;
             watcher.step(Step::Hashed(read as u64))?;
@@ -74,6 +81,18 @@ impl Archive {
         temporary.keep();
         Ok(Restored { mark, raised })
     }
+}
+
+/// Makes the file contain `bytes` at `offset`. Blocks that already have this content are not written.
+fn write_differences(file: &dyn File, bytes: &[u8], offset: u64) -> io::Result<()> {
+    let mut stored = vec![0; bytes.len()];
+    let read = file.read_at(&mut stored, offset)?;
+    for (at, block) in (0..).step_by(BLOCK).zip(bytes.chunks(BLOCK)) {
+        if stored[..read].get(at..at + block.len()) != Some(block) {
+            file.write_at(block, offset + at as u64)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns a warning if the target descends from an earlier restore, whose data may be much older

@@ -3,10 +3,8 @@
 use std::io;
 use std::ops::Range;
 
-use etch_mutant::mutant;
-
-use super::Snapshot;
 use super::meta::Meta;
+use super::{Snapshot, live_pages};
 
 /// The file is read ahead in steps of this many bytes.
 const STEP_BYTES: u64 = 1 << 20;
@@ -18,20 +16,18 @@ impl Snapshot {
     /// Reads from this snapshot as if it were a standalone database file of [`Snapshot::size`]
     /// bytes. Returns the number of bytes read, which is 0 at the end.
     ///
-    /// The nodes that are read are verified, unless the file was opened with `open_read_only`.
+    /// Free pages read as zeros, and the nodes that are read are verified. Fails for a snapshot
+    /// from `open_read_only`, which does not know its free pages.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let meta = &self.root.meta;
-        let view = self.root.view();
         let metas = 2 * meta.page_size as u64;
         if offset >= metas {
-            let end = meta.len().min(offset + buf.len() as u64);
-            self.fetch_ahead(offset..end);
-            let piece = view.bytes.get(offset as usize..end as usize).unwrap_or_default();
-            buf[..piece.len()].copy_from_slice(piece);
-            mutant!(SendUnchecked, return Ok(piece.len()));
-            // Verify after copying, so that corruption that occurs during the copy is detected too.
-            self.findings().note(self.check_nodes(offset..end))?;
-            return Ok(piece.len());
+            let len = meta.len().saturating_sub(offset).min(buf.len() as u64) as usize;
+            if len > 0 {
+                self.fetch_ahead(offset..offset + len as u64);
+                self.findings().note(live_pages::copy(&self.root, offset, &mut buf[..len]))?;
+            }
+            return Ok(len);
         }
         // Generate both meta pages for this root. The newer one goes into the slot that the next
         // commit does not overwrite.
@@ -54,20 +50,5 @@ impl Snapshot {
                 view.fetch(ahead * step_pages..(ahead + 1) * step_pages);
             }
         }
-    }
-
-    /// Checks the nodes that begin or end in these bytes.
-    fn check_nodes(&self, bytes: Range<u64>) -> io::Result<()> {
-        let view = self.root.view().rows_only();
-        let heads = &self.root.census.heads;
-        let size = view.page_size as u64;
-        let pages = bytes.start.div_ceil(size)..bytes.end.div_ceil(size);
-        for id in heads.last_set(pages.start).into_iter().chain(heads.within(pages.clone())) {
-            let page = view.page(id)?;
-            if pages.contains(&id) || bytes.contains(&((id + page.pages()) * size - 1)) {
-                view.require.errors(page).next().map_or(Ok(()), Err)?;
-            }
-        }
-        Ok(())
     }
 }

@@ -17,6 +17,7 @@ mod commit;
 mod copy;
 mod cursor;
 mod damage;
+mod live_pages;
 mod many;
 mod meta;
 mod open;

@@ -16,6 +16,7 @@ mod cold;
 mod damage;
 mod faulty_disk;
 mod interop;
+mod live_pages;
 mod replace;
 mod shrink;
 mod structure;

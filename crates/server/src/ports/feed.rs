@@ -374,6 +374,9 @@ async fn send_database(
         .copies
         .try_acquire()
         .map_err(|_| "it sends its database to other replicas")?;
+    // A compaction that has just finished may have deletes that are not committed yet.
+    let committed = member.commit_everything().await;
+    committed.map_err(|why| End::Failed(format!("it cannot commit its database: {why}")))?;
     let mut database = member.read_database();
     while let Some(piece) = poll_fn(|cx| database.poll_next(cx)).await {
         let piece =

@@ -269,3 +269,40 @@ fn a_file_with_nested_buckets_is_not_sealed() {
     assert!(!bolt.is_sealed() && !bolt.is_damaged());
     assert_eq!(bolt.snapshot().check().unwrap().keys, 7);
 }
+
+#[test]
+fn a_copy_keeps_the_free_list_and_nested_buckets() {
+    let mut list = with_overflow(free_list(9), 1);
+    list[10..12].copy_from_slice(&600_u16.to_le_bytes());
+    list.resize(16 + 600 * 8, 7);
+    let mut nodes = vec![list, bucket(4, "other", &tree(20)), bucket(20, "inner", &tree(21))];
+    nodes.push(leaf(21, ["a"]));
+    let clean = disk_with(&nodes).open(db(), Open::Read).unwrap().map(64 * PAGE).unwrap();
+    nodes.extend([leaf(11, ["deleted"]), leaf(63, ["deleted"])]);
+    let snapshot = open(&disk_with(&nodes)).snapshot();
+    for piece in [1000, 1 << 20] {
+        assert!(live_pages::copy_of(&snapshot, piece).unwrap() == clean.bytes());
+    }
+}
+
+#[test]
+fn a_copy_fails_instead_of_leaving_out_a_page_that_the_tree_needs() {
+    const NO_NODE: &str = "the tree points to it, but it is not a node in use";
+    let mut long_list = free_list(9);
+    long_list[10..12].copy_from_slice(&600_u16.to_le_bytes());
+    let mut long_leaf = node(8, true, &[(0, "e", &[1; 5000])]);
+    long_leaf.truncate(100);
+    let cases: [(&[Node], u64, &str); 6] = [
+        (&[branch(5, [("a", 6), ("c", 10), ("e", 8)]), leaf(10, ["c"])], 10, NO_NODE),
+        (&[bucket(3, "key", &tree(10)), leaf(10, ["a"])], 10, NO_NODE),
+        (&[with_overflow(leaf(6, ["a"]), 1)], 6, "its header has the wrong number of pages"),
+        (&[long_leaf], 8, "a key or a value outside of the page"),
+        (&[long_list], 9, "the free list is longer than its pages"),
+        (&[leaf(9, [])], 9, "not the free list that the meta page names"),
+    ];
+    for (nodes, page, why) in cases {
+        let (bolt, _) = changed_while_open(nodes);
+        let found = damage_in(live_pages::copy_of(&bolt.snapshot(), 1000));
+        assert_eq!(found, Some((page, why.into())));
+    }
+}
