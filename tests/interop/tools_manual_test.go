@@ -61,7 +61,8 @@ var manual = []walk{
 		"docs/reference/configuration.md", "docs/reference/versions.md"),
 	onCluster("docs/operators/clusters-by-hand.md#add-a-member", "docs/operators/clusters-by-hand.md#remove-a-member", "docs/operators/clusters-by-hand.md#replace-a-member"),
 	onCluster("docs/operators/clusters-by-hand.md#recover-from-a-lost-quorum"),
-	onCluster("docs/operators/maintenance.md", "docs/operators/troubleshooting.md"),
+	onCluster("docs/operators/maintenance.md#compaction", "docs/operators/maintenance.md#disk-space", "docs/operators/troubleshooting.md"),
+	onCluster("docs/operators/maintenance.md#remove-a-leaked-secret"),
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/replace-etcd.md#move-to-etch", "docs/operators/replace-etcd.md#go-back-to-etcd"}},
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/observer.md"}},
 }
