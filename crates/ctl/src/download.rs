@@ -1,10 +1,13 @@
 //! Downloads a snapshot into a temporary file, which is renamed to the target once it is complete
 //! and durable.
+//!
+//! Each download has a temporary file of its own, so no download can write to another's result.
+//! The files are not locked: locks are mandatory on SMB, and can hang on NFS.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io;
-use std::io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::fs::{self, File, OpenOptions};
+use std::io::ErrorKind::{InvalidInput, NotFound, PermissionDenied, Unsupported};
+use std::io::{self, Read as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,9 +28,13 @@ const PIECE: usize = 1 << 20;
 
 /// The suffix of a temporary file's name.
 pub const SUFFIX: &str = ".part";
+/// Precedes the random part of a temporary file's name: `TARGET.etch-0123abcd.part`.
+const MARK: &str = ".etch-";
+/// The temporary file of another target is deleted if nothing was written to it for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// The error for a temporary file that belongs to another download.
-const IN_USE: &str = "another process is saving a snapshot to this file";
+/// The error for a temporary file that has disappeared.
+const DELETED: &str = "it was deleted, perhaps by a later save to the same name";
 
 /// Why a download failed.
 pub enum DownloadError {
@@ -47,12 +54,20 @@ pub struct PartialFile {
 impl PartialFile {
     /// Creates the temporary file next to `target`. Only the owner can read the file, because a
     /// snapshot contains all keys and password hashes.
+    ///
+    /// Deletes the temporary files that killed downloads have left. An earlier download to the same
+    /// target fails if it is still running.
     pub fn create(target: &Path) -> anyhow::Result<Self> {
-        let mut path = target.as_os_str().to_owned();
-        path.push(SUFFIX);
-        let path = PathBuf::from(path);
-        let file = open_exclusively(&path).map_err(|e| {
-            anyhow!("could not open {} ({})", path.display(), go::io_error("open", &path, &e))
+        // Delete before creating, so that two downloads cannot delete each other's files.
+        remove_leftovers(target);
+        let mut random = [0; 4];
+        aws_lc_rs::rand::fill(&mut random).map_err(|_| anyhow!("could not get random bytes"))?;
+        let path =
+            with_suffix(target, &format!("{MARK}{:08x}{SUFFIX}", u32::from_be_bytes(random)));
+        let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+        let file = opened.map_err(|e| {
+            let part = with_suffix(target, SUFFIX);
+            anyhow!("could not open {} ({})", part.display(), go::io_error("open", &part, &e))
         })?;
         Ok(Self { path, file, is_committed: false })
     }
@@ -102,21 +117,33 @@ impl PartialFile {
         Ok(size)
     }
 
+    /// Reads the filled file again, and fails unless it has the bytes that the member has sent.
+    pub fn read_back(&self) -> io::Result<()> {
+        let mut file = File::open(&self.path)?;
+        let mut piece = vec![0; PIECE];
+        let mut checksum = Checksum::new();
+        while let got @ 1.. = file.read(&mut piece)? {
+            checksum.add(&piece[..got]);
+        }
+        match checksum.is_right() {
+            true => Ok(()),
+            false => Err(io::Error::other("it differs from the bytes that were written")),
+        }
+    }
+
     /// Renames the temporary file to `target`.
     pub fn commit(mut self, target: &Path) -> anyhow::Result<()> {
-        // If the file was deleted, another download may have created a file of the same name.
-        let renamed = is_at(&self.file, &self.path).and_then(|is_ours| match is_ours {
-            true => fs::rename(&self.path, target),
-            false => Err(io::Error::other(IN_USE)),
-        });
-        renamed.map_err(|e| {
-            let part = self.path.display();
-            let why = go::io_error(&format!("rename {part}"), target, &e);
+        fs::rename(&self.path, target).map_err(|e| {
+            let part = with_suffix(target, SUFFIX);
+            let part = part.display();
+            let why = match e.kind() {
+                NotFound => DELETED.to_owned(),
+                _ => go::io_error(&format!("rename {part}"), target, &e),
+            };
             anyhow!("could not rename {part} to {} ({why})", target.display())
         })?;
         self.is_committed = true;
-        let dir = target.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = dir.unwrap_or(Path::new("."));
+        let dir = directory_of(target);
         // Sync the directory to make the rename durable. Not every file system can do that, and a
         // user may be allowed to write to a directory but not to open it.
         match File::open(dir).and_then(|dir| dir.sync_all()) {
@@ -130,34 +157,48 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.is_committed && !matches!(is_at(&self.file, &self.path), Ok(false)) {
+        if !self.is_committed {
             // Ignore a failure here, so that the error that ended the download is reported.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// Opens and empties a temporary file, unless another download is using it. That download would
-/// otherwise go on writing to the file after this process has renamed the file and reported success.
-fn open_exclusively(path: &Path) -> io::Result<File> {
-    let file =
-        OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    // Other errors of the lock are ignored, because some file systems have no locks.
-    let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-    // The other download may have renamed the file just before it released the lock.
-    if is_locked || !is_at(&file, path)? {
-        return Err(io::Error::other(IN_USE));
-    }
-    if file.metadata()?.len() > 0 {
-        file.set_len(0)?;
-    }
-    Ok(file)
+/// Appends `suffix` to the name of `target`. Messages that etcd has too name the temporary file as
+/// etcd does, with [`SUFFIX`] alone.
+fn with_suffix(target: &Path, suffix: &str) -> PathBuf {
+    let mut path = target.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
 }
 
-/// Whether `path` still names `file`.
-fn is_at(file: &File, path: &Path) -> io::Result<bool> {
-    let (opened, named) = (file.metadata()?, fs::metadata(path)?);
-    Ok((opened.dev(), opened.ino()) == (named.dev(), named.ino()))
+fn directory_of(target: &Path) -> &Path {
+    target.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Returns the name of the target, if `name` is that of a [`PartialFile`].
+pub fn target_of(name: &str) -> Option<&str> {
+    let (target, random) = name.strip_suffix(SUFFIX)?.rsplit_once(MARK)?;
+    (random.len() == 8 && random.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(target)
+}
+
+/// Deletes all temporary files of `target`, and the abandoned ones of other targets in its
+/// directory. Errors are ignored, because a leftover must not prevent a backup.
+fn remove_leftovers(target: &Path) {
+    // etcd's tool and earlier releases use this name.
+    let _ = fs::remove_file(with_suffix(target, SUFFIX));
+    let Ok(entries) = fs::read_dir(directory_of(target)) else { return };
+    let own = target.file_name().unwrap_or_default().to_string_lossy();
+    for entry in entries.map_while(Result::ok) {
+        let is_abandoned = || {
+            let written = entry.metadata().and_then(|metadata| metadata.modified());
+            written.is_ok_and(|at| at.elapsed().is_ok_and(|idle| idle > ABANDONED_AFTER))
+        };
+        let name = entry.file_name();
+        if target_of(&name.to_string_lossy()).is_some_and(|of| of == own || is_abandoned()) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
 
 /// Returns the error for a member that has sent no data for `timeout`.
@@ -194,29 +235,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_download_leaves_the_file_of_the_first_alone() {
+    fn an_earlier_download_cannot_touch_the_result_of_a_later_one() {
         let dir = tempfile::tempdir().expect("a directory");
         let target = dir.path().join("backup.db");
-        fs::write(dir.path().join("backup.db.part"), "left by a crash").expect("a file");
-        let first = PartialFile::create(&target).expect("no process has the file");
-        Piecewise::default().write_all(&first.file, b"first").expect("there is room");
+        let write = |part: &PartialFile, bytes: &[u8]| {
+            Piecewise::default().write_all(&part.file, bytes).expect("there is room");
+        };
+        let first = PartialFile::create(&target).expect("a new file");
+        let second = PartialFile::create(&target).expect("a new file");
+        write(&second, b"second");
+        write(&first, b"the first");
 
-        let refusal = PartialFile::create(&target).err().expect("the file is in use");
-        assert!(refusal.to_string().contains("another process is saving"), "{refusal}");
-        first.commit(&target).expect("the file is still there");
-        assert_eq!(fs::read(&target).expect("a file"), b"first");
+        let refusal = first.commit(&target).expect_err("its file is gone");
+        assert!(refusal.to_string().contains("a later save"), "{refusal}");
+        second.commit(&target).expect("the file is still there");
+        assert_eq!(fs::read(&target).expect("a file"), b"second");
     }
 
     #[test]
-    fn a_download_whose_file_was_deleted_does_not_commit_another_file() {
+    fn only_the_files_of_killed_downloads_are_deleted() {
         let dir = tempfile::tempdir().expect("a directory");
-        let target = dir.path().join("backup.db");
-        let first = PartialFile::create(&target).expect("no process has the file");
-        fs::remove_file(first.path()).expect("a file");
-        let second = PartialFile::create(&target).expect("a new file");
-
-        assert!(first.commit(&target).is_err());
-        second.commit(&target).expect("the file is still there");
+        let files = [
+            ("a.db.etch-0123abcd.part", 0, false),
+            ("a.db.part", 0, false),
+            ("b.db.etch-0123abcd.part", 25, false),
+            ("c.db.etch-0123abcd.part", 23, true),
+            ("b.db.part", 25, true),
+            ("a.db.etch-notes.part", 25, true),
+            ("a.db", 25, true),
+        ];
+        for (name, hours, _) in files {
+            let written = std::time::SystemTime::now() - Duration::from_secs(hours * 3600);
+            let file = File::create(dir.path().join(name)).expect("a file");
+            file.set_modified(written).expect("our file");
+        }
+        let _part = PartialFile::create(&dir.path().join("a.db")).expect("a new file");
+        for (name, _, stays) in files {
+            assert_eq!(dir.path().join(name).try_exists().ok(), Some(stays), "{name}");
+        }
     }
 
     #[test]

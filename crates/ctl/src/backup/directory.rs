@@ -12,7 +12,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use time::UtcDateTime;
 
-use crate::download::SUFFIX;
+use crate::download::{SUFFIX, target_of};
 
 /// The pattern of a backup's file name, in which `0` stands for any digit. Files with other names are never
 /// touched.
@@ -37,7 +37,9 @@ impl Directory {
             bail!("another backup is writing to {}", path.display());
         }
         let directory = Self { path: path.to_owned(), _lock: lock };
-        directory.files(SUFFIX)?.iter().try_for_each(|part| remove(part))?;
+        // Earlier releases add only the suffix.
+        let parts = directory.files(|name| target_of(name).or(name.strip_suffix(SUFFIX)))?;
+        parts.iter().try_for_each(|part| remove(part))?;
         Ok(directory)
     }
 
@@ -56,19 +58,19 @@ impl Directory {
     /// even if the clock was set back.
     pub fn prune(&self, new: &Path, keep: u64) -> anyhow::Result<()> {
         let Some(others) = keep.checked_sub(1) else { return Ok(()) };
-        let files = self.files("")?;
+        let files = self.files(|name| Some(name))?;
         let newest_first = files.iter().rev().filter(|path| *path != new);
         newest_first.skip(others.try_into().unwrap_or(usize::MAX)).try_for_each(|old| remove(old))
     }
 
-    /// The backups whose names have this suffix, oldest first.
-    fn files(&self, suffix: &str) -> anyhow::Result<Vec<PathBuf>> {
+    /// The files for whose names `backup_of` returns the name of a backup, oldest first.
+    fn files(&self, backup_of: fn(&str) -> Option<&str>) -> anyhow::Result<Vec<PathBuf>> {
         let failed = |e| anyhow!(go::io_error("read", &self.path, &e));
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
-            let pattern = name.to_string_lossy().replace(|c: char| c.is_ascii_digit(), "0");
-            if pattern.strip_suffix(suffix) == Some(PATTERN) {
+            let is_backup = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "0") == PATTERN;
+            if name.to_str().and_then(backup_of).is_some_and(is_backup) {
                 found.push(self.path.join(name));
             }
         }
@@ -114,7 +116,8 @@ mod tests {
         let dated = |year: u32| format!("etch-{year}0101-021500.db");
         let others =
             ["etch-before-upgrade.db".to_owned(), dated(2001) + ".gz", "s.db.part".to_owned()];
-        for name in (2001..2005).map(dated).chain([dated(2005) + SUFFIX]).chain(others.clone()) {
+        let parts = [dated(2005) + SUFFIX, dated(2006) + ".etch-0123abcd.part"];
+        for name in (2001..2005).map(dated).chain(parts).chain(others.clone()) {
             fs::write(temp.path().join(name), "").expect("a file");
         }
         let count = || fs::read_dir(&temp).expect("it can be read").count();

@@ -2,6 +2,7 @@
 
 mod directory;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ const SECOND: i64 = 1_000_000_000;
 /// How long after `--timeout` the process is ended if a system call blocks it.
 const WATCHDOG_DELAY: Duration = Duration::from_secs(10);
 
-/// Checks a snapshot file, and returns the first damage in it.
+/// Checks a snapshot file, and returns the first damage in it. If the file cannot be opened, the
+/// error is an [`io::Error`] of another kind than `InvalidData`.
 pub type Verify = fn(&Path) -> anyhow::Result<()>;
 
 /// Returns the definition of the `backup` command. The callback `run` must call [`run()`] with a
@@ -229,11 +231,27 @@ impl Backup<'_> {
         let opened = opened.map_err(|_| stalled(self.stall_timeout))?;
         let snapshot = opened.map_err(|error| DownloadError::Source(fail::text(&error)))?;
         let size = part.fill(snapshot, self.stall_timeout).await?;
-        (self.verify)(part.path())
-            .map_err(|why| DownloadError::Source(format!("its database is damaged: {why}")))?;
+        (self.verify)(part.path()).map_err(|why| blame(&part, why))?;
         part.commit(&path).map_err(|why| DownloadError::Disk(why.to_string()))?;
         Ok((path, size))
     }
+}
+
+/// Decides whether the member or the local file has caused a failed verification. The member is
+/// blamed only if the file can be read, and has the bytes that the member has sent.
+fn blame(part: &PartialFile, why: anyhow::Error) -> DownloadError {
+    let is_local = |error: &io::Error| error.kind() != io::ErrorKind::InvalidData;
+    let local = match why.downcast_ref().is_some_and(is_local) {
+        true => why,
+        false => match part.read_back() {
+            Ok(()) => return DownloadError::Source(format!("its database is damaged: {why}")),
+            Err(error) => error.into(),
+        },
+    };
+    DownloadError::Disk(format!(
+        "could not verify the local file {}: {local}",
+        part.path().display()
+    ))
 }
 
 /// Returns `true` if `error`, from a `Status` response, is a CORRUPT alarm for the member `id` or
@@ -244,7 +262,28 @@ fn is_corrupt(error: &str, id: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::digest::{SHA256, digest};
+
     use super::*;
+
+    #[test]
+    fn an_error_of_the_local_file_is_not_damage_of_the_member() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let part = PartialFile::create(&dir.path().join("a.db")).expect("a new file");
+        let blames_member = |why| matches!(blame(&part, why), DownloadError::Source(_));
+        let error = |kind: io::ErrorKind| io::Error::from(kind).into();
+        let mut bytes = [&[7; 512][..], digest(&SHA256, &[7; 512]).as_ref()].concat();
+        std::fs::write(part.path(), &bytes).expect("a file");
+        assert!(blames_member(anyhow!("a wrong row")));
+        assert!(blames_member(error(io::ErrorKind::InvalidData)));
+        assert!(!blames_member(error(io::ErrorKind::PermissionDenied)));
+
+        bytes[0] ^= 1;
+        std::fs::write(part.path(), &bytes).expect("a file");
+        assert!(!blames_member(anyhow!("a wrong row")));
+        std::fs::remove_file(part.path()).expect("a file");
+        assert!(!blames_member(anyhow!("a wrong row")));
+    }
 
     #[test]
     fn the_alarm_of_another_member_does_not_count() {
