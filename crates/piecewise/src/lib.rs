@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::ErrorKind::{InvalidInput, Unsupported};
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The size of a piece: an SSD writes it in about a millisecond.
@@ -24,6 +25,7 @@ const SYNC_BYTES: u64 = 4 * WRITEBACK_BYTES;
 #[derive(Default)]
 pub struct Piecewise {
     written: AtomicU64,
+    is_on_fuse: OnceLock<bool>,
 }
 
 /// A step of a piecewise write.
@@ -40,7 +42,7 @@ impl Piecewise {
         self.steps(bytes, |step| match step {
             Step::Write(piece) => file.write_all(piece),
             Step::WriteBack => write_back(file),
-            Step::Sync => skip_unsupported(file.sync_data()),
+            Step::Sync => self.sync(file),
         })
     }
 
@@ -51,8 +53,16 @@ impl Piecewise {
                 file.write_all_at(piece, offset).map(|()| offset += piece.len() as u64)
             }
             Step::WriteBack => write_back(file),
-            Step::Sync => skip_unsupported(file.sync_data()),
+            Step::Sync => self.sync(file),
         })
+    }
+
+    /// Syncs the file, except on FUSE. A mounted bucket uploads the whole file at each sync.
+    fn sync(&self, file: &File) -> io::Result<()> {
+        match self.is_on_fuse.get_or_init(|| is_on_fuse(file)) {
+            true => write_back(file),
+            false => skip_unsupported(file.sync_data()),
+        }
     }
 
     /// Calls `run` for each step of a write, until a step fails.
@@ -77,6 +87,21 @@ impl Piecewise {
         }
         Ok(())
     }
+}
+
+/// Whether a FUSE program serves the file.
+#[cfg(target_os = "linux")]
+fn is_on_fuse(file: &File) -> bool {
+    const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
+    rustix::fs::fstatfs(file).is_ok_and(|found| found.f_type == FUSE_SUPER_MAGIC)
+}
+
+/// Whether a FUSE program serves the file. The types have names such as `macfuse`.
+#[cfg(not(target_os = "linux"))]
+fn is_on_fuse(file: &File) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|found| {
+        found.f_fstypename.map(|c| c as u8).windows(4).any(|part| part == b"fuse")
+    })
 }
 
 /// Ignores the error of a file system that cannot sync at all. A caller that needs the file to be
