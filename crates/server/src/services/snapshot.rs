@@ -1,8 +1,8 @@
 //! `etcdserverpb.Maintenance.Snapshot`: sends a consistent view of the database file, piece by
 //! piece, then its SHA-256. A background pool reads and hashes it, since a network thread's other
 //! connections would have to wait for the disk. If the client reads so slowly that the database
-//! file grows by more than the unsent rest, the rest is copied first. The download ends if that
-//! copy or the growth would fill the disk.
+//! file grows by more than the unsent rest, the rest is copied first. Without that copy, the
+//! download ends if the growth is about to fill the disk.
 
 use std::io;
 use std::rc::Rc;
@@ -62,6 +62,8 @@ struct Reader {
     file: DropInBackground<DatabaseReader>,
     /// Held once the rest of a slow download is read from a temporary copy.
     copy: Option<CopyPermit>,
+    /// Whether writing that copy has failed. It is not tried again.
+    has_copy_failed: bool,
     /// The SHA-256 so far. On processors without SHA instructions, `aws-lc-rs` is twice as fast as `sha2`.
     sum: digest::Context,
     version: String,
@@ -110,8 +112,8 @@ async fn send(
     };
     let total = file.size();
     log_info!(net.member.log, "sending database snapshot to client", "total-bytes" => total);
-    let mut reader =
-        Reader { file, copy: None, sum: digest::Context::new(&digest::SHA256), version };
+    let sum = digest::Context::new(&digest::SHA256);
+    let mut reader = Reader { file, copy: None, has_copy_failed: false, sum, version };
     sender.send_large();
     let mut polls = tokio::time::interval(GROWTH_POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -128,9 +130,10 @@ async fn send(
                 tokio::select! {
                     biased;
                     _ = polls.tick(), if reader.copy.is_none() => {
-                        if reader.file.should_copy() {
+                        if reader.file.should_copy() && !reader.has_copy_failed {
                             reader = copy_ahead(net, reader).await?;
-                        } else if reader.file.growth() > 0 {
+                        }
+                        if reader.file.growth() > 0 {
                             check_room_to_grow(net, reader.file.growth()).await?;
                         }
                     }
@@ -206,24 +209,25 @@ async fn check_room_to_grow(net: &NetThreadState, growth: u64) -> Result<(), Sta
 }
 
 /// Copies the unsent rest to an unnamed temporary file, so that the database's pages can be reused.
+/// If there is no permit or no room, or the copy fails, the reader keeps its snapshot.
 async fn copy_ahead(net: &NetThreadState, mut reader: Reader) -> Result<Reader, Status> {
-    let Some(permit) = CopyPermit::take(&net.shared.snapshots.copies) else {
-        let why = "too many slow snapshot downloads; try again later";
-        return Err(Status::new(Code::ResourceExhausted, why));
-    };
-    log_info!(net.member.log, "copying ahead a snapshot that is read slowly", "remaining-bytes" => reader.file.remaining());
+    let snapshots = &net.shared.snapshots;
+    let Some(permit) = CopyPermit::take(&snapshots.copies) else { return Ok(reader) };
+    let (dir, remaining) = (net.member.snap_dir.clone(), reader.file.remaining());
+    let fits = snapshots.reading.run(move || has_room(&dir, remaining));
+    if !fits.await.map_err(|e| internal(&e))? {
+        return Ok(reader);
+    }
+    log_info!(net.member.log, "copying ahead a snapshot that is read slowly", "remaining-bytes" => remaining);
     let dir = net.member.snap_dir.clone();
-    let copy = move || {
-        if !has_room(&dir, reader.file.remaining()) {
-            return Err(io::Error::from(io::ErrorKind::StorageFull));
+    let copy = move || (reader.file.copy_rest(&RealDisk::new().piecewise(), &dir), reader);
+    let (copied, mut reader) = snapshots.copying.run(copy).await.map_err(|e| internal(&e))?;
+    match copied {
+        Ok(()) => reader.copy = Some(permit),
+        Err(why) => {
+            log_warn!(net.member.log, "cannot copy ahead a snapshot that is read slowly", "error" => why.to_string());
+            reader.has_copy_failed = true;
         }
-        reader.file.copy_rest(&RealDisk::new().piecewise(), &dir)?;
-        reader.copy = Some(permit);
-        Ok(reader)
-    };
-    let copied: io::Result<io::Result<Reader>> = net.shared.snapshots.copying.run(copy).await;
-    copied.flatten().map_err(|e| {
-        let why = format!("cannot copy ahead a snapshot that is read slowly: {e}");
-        Status::new(Code::Unavailable, why)
-    })
+    }
+    Ok(reader)
 }

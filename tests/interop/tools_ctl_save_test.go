@@ -1,0 +1,113 @@
+package interop
+
+// `snapshot save` and `backup` on shares and mounted buckets, beside other saves, and from a member with little room.
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// TestSaveOnAMountedShare: a lock fails on SMB and can hang on NFS, and a bucket uploads the file at each sync.
+func TestSaveOnAMountedShare(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	putIncompressible(t, newClient(t, s), "key", 9)
+	calls := func(line string, options ...string) (names []string) {
+		trace := filepath.Join(t.TempDir(), "trace")
+		strace := []string{"-fy", "-o", trace, "-e", "trace=flock,fsync,fdatasync,fstatfs"}
+		cmd := exec.Command(installed(t, "strace"), slices.Concat(strace, options, []string{programs["etch"]}, strings.Fields(line))...)
+		cmd.Dir, cmd.Env = t.TempDir(), fileCommand(t, s, "").Env
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Fatalf("%s: %v\n%s", line, err, out)
+		}
+		onPart := regexp.MustCompile(`(flock|fsync|fdatasync)\(\d+<[^>]*\.part>`)
+		for _, call := range onPart.FindAllStringSubmatch(string(ok[[]byte](t)(os.ReadFile(trace))), -1) {
+			names = append(names, call[1])
+		}
+		return names
+	}
+	// The first field of the result is the type of the file system.
+	const reportFUSE = "--inject=fstatfs:poke_exit=@arg2=4655736500000000"
+	for _, line := range []string{"ctl snapshot save saved.db", "ctl backup ."} {
+		if got := calls(line); !slices.Equal(got, []string{"fdatasync", "fdatasync", "fsync"}) {
+			t.Errorf("%s on a disk: %v", line, got)
+		}
+		if got := calls(line, reportFUSE); !slices.Equal(got, []string{"fsync"}) {
+			t.Errorf("%s on FUSE: %v", line, got)
+		}
+	}
+}
+
+func TestSaveReplacesStalledAndKilledSaves(t *testing.T) {
+	t.Parallel()
+	s, dir := startServer(t, "etch"), t.TempDir()
+	putIncompressible(t, newClient(t, s), "key", 1)
+	target, stalls := filepath.Join(dir, "saved.db"), stalling(t, s.own(), 100_000)
+	var previous []string
+	for _, isKilled := range []bool{true, true, false} {
+		l := live(t, s, linkTo(t, "etchctl"), []string{"ETCDCTL_ENDPOINTS=" + stalls}, "snapshot", "save", target)
+		until(t, "a new temporary file replaces the previous one", holds(func() bool {
+			files := filesIn(t, dir)
+			return len(files) == 1 && !slices.Equal(files, previous)
+		}))
+		if previous = filesIn(t, dir); isKilled {
+			fine(t, l.cmd.Process.Kill())
+			l.end()
+		}
+	}
+	newOperator(t, s.own()).once("snapshot save "+target, succeeds)
+	if files := filesIn(t, dir); len(files) != 1 || len(keysInSnapshot(t, target)) != 2 {
+		t.Error(files)
+	}
+}
+
+// outlastsGrowth checks that these many stalled downloads survive a growth of the file by this many MiB.
+func outlastsGrowth(t *testing.T, s *Server, downloads, mib int) {
+	t.Helper()
+	client := newClient(t, s)
+	putIncompressible(t, client, "key", 4)
+	var finishes []func() error
+	for range downloads {
+		finishes = append(finishes, stallDownload(t, s))
+	}
+	putIncompressible(t, client, "new", mib)
+	// The member checks a download twice a second.
+	if holdsWithin(1500*time.Millisecond, func() bool { return strings.Contains(s.Log.String(), "ending a snapshot download") }) {
+		t.Error("the member has ended a download")
+	}
+	for _, finish := range finishes {
+		fine(t, finish())
+	}
+}
+
+func TestDownloadGoesOnWhileThereIsRoom(t *testing.T) {
+	t.Parallel()
+	t.Run("without a permit for a copy", func(t *testing.T) {
+		outlastsGrowth(t, startServer(t, "etch"), 3, 36)
+	})
+	t.Run("on a file system without a size", func(t *testing.T) {
+		s := newServer(t, "etch")
+		s.Wrapper, _ = smallDisk(t, s.Dir, 0)
+		s.Start(t)
+		outlastsGrowth(t, s, 1, 36)
+	})
+	t.Run("in the blocks that are reserved for root", func(t *testing.T) {
+		skipUnlessNightly(t, "it needs a loop device")
+		s, image := newServer(t, "etch"), filepath.Join(t.TempDir(), "image")
+		s.Wrapper, _ = smallDisk(t, s.Dir, 1)
+		script := fmt.Sprintf(`truncate -s 1G '%[1]s' && mkfs.ext4 -q -m 50 '%[1]s' && mount -o loop '%[1]s' '%[2]s' &&
+			fallocate -l "$(df -B1 --output=avail '%[2]s' | tail -n 1)" '%[2]s/logs'`, image, s.Dir)
+		if out, err := exec.Command(s.Wrapper[0], slices.Concat(s.Wrapper[1:], []string{"sh", "-c", script})...).CombinedOutput(); err != nil {
+			t.Skipf("no ext4 file system can be mounted here: %v\n%s", err, out)
+		}
+		s.Start(t)
+		outlastsGrowth(t, s, 1, 4)
+	})
+}
