@@ -147,25 +147,17 @@ func TestRemovedValuesAreCommittedBeforeACopy(t *testing.T) {
 	}
 }
 
-func TestRemovedValuesAreInNoArchivedSnapshot(t *testing.T) {
+func TestRemovedValuesAreInNoBase(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "etch", "--bcrypt-cost=4")
-	// A new archive begins with a base.
-	beginArchive := func() archive {
-		a := archiveInDirectory(t)
-		s.Env = a.variables()
-		s.Restart(t, syscall.SIGTERM)
-		a.reaches(t, putAll(t, newClient(t, s), "kept/0=archived"))
-		return a
-	}
-	writeMarked(t, newClient(t, s))
-	a := beginArchive()
 	client := newClient(t, s)
+	writeMarked(t, client)
 	removeMarked(t, client, clientv3.WithCompactPhysical())
-	a.reaches(t, putAll(t, client, "kept/0=last"))
-	demandClean(t, "a restored snapshot", a.restore(t, "latest"))
-
-	a = beginArchive()
+	// A new archive begins with a base.
+	a := archiveInDirectory(t)
+	s.Env = a.variables()
+	s.Restart(t, syscall.SIGTERM)
+	a.reaches(t, putAll(t, newClient(t, s), "kept/0=archived"))
 	object := a.objects(t, "*/base/*.db.zst.age")[0]
 	decode := exec.Command(installed(t, "zstd"), "-d")
 	decode.Stdin = bytes.NewReader(ok[[]byte](t)(exec.Command(installed(t, "age"), "-d", "-i", a.key, object).Output()))
@@ -174,7 +166,22 @@ func TestRemovedValuesAreInNoArchivedSnapshot(t *testing.T) {
 	demandClean(t, "a base", base)
 }
 
-// TestRemovedValuesOfEtcdAreInNoCopy: etch has rewritten few of etcd's nodes at that time.
+// TestRemovedValuesAreInNoRestoredSnapshot: a restore shrinks its file, but large values do not fit into small gaps.
+func TestRemovedValuesAreInNoRestoredSnapshot(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	client := newClient(t, a.startServer(t))
+	for i := range 40 {
+		putAll(t, client, "secret="+strings.Repeat("REMOVED-replayed ", 400), fmt.Sprint("kept/", i, "=", strings.Repeat("k", 40_000)))
+	}
+	a.reaches(t, putAll(t, client, "secret=encrypted"))
+	restored := a.restore(t, "latest")
+	if found := marksIn(t, restored); len(found) > 0 || len(keysInSnapshot(t, restored)) != 41 {
+		t.Errorf("the restored snapshot lacks keys, or has removed values: %v", found)
+	}
+	hasParts(t, "the restore", utl(programs["etcdutl"], t.TempDir(), "snapshot", "restore", restored), "exit status 0")
+}
+
 func TestRemovedValuesOfEtcdAreInNoCopy(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "etcd", "--bcrypt-cost=4")
@@ -187,7 +194,8 @@ func TestRemovedValuesOfEtcdAreInNoCopy(t *testing.T) {
 	if len(marksIn(t, databaseOf(s))) == 0 {
 		t.Fatal("etcd's file has no removed value")
 	}
-	s.Program = "etch"
+	// At its quota, etch adds no checksums, and so keeps etcd's nodes and free pages as they are.
+	s.Program, s.Args = "etch", []string{"--quota-backend-bytes=300000"}
 	s.Start(t)
 	demandCleanDownload(t, s)
 }
