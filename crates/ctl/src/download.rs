@@ -5,7 +5,7 @@
 //! The files are not locked: locks are mandatory on SMB, and can hang on NFS.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::ErrorKind::{InvalidInput, NotFound, PermissionDenied, Unsupported};
+use std::io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
 use std::io::{self, Read as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -136,8 +136,8 @@ impl PartialFile {
         fs::rename(&self.path, target).map_err(|e| {
             let part = with_suffix(target, SUFFIX);
             let part = part.display();
-            let why = match e.kind() {
-                NotFound => DELETED.to_owned(),
+            let why = match self.path.try_exists() {
+                Ok(false) => DELETED.to_owned(),
                 _ => go::io_error(&format!("rename {part}"), target, &e),
             };
             anyhow!("could not rename {part} to {} ({why})", target.display())
