@@ -1,7 +1,7 @@
 //! `verify`: reads a whole data directory or snapshot of etch or etcd, and reports what is wrong
 //! and where. It changes nothing.
 //!
-//! Memory does not grow with the file, except for three bits per page: entries and rows are checked
+//! Memory does not grow with the file, except for five bits per page: entries and rows are checked
 //! one by one, and findings are printed at once.
 
 use std::ops::ControlFlow;

@@ -17,15 +17,21 @@ use super::page::{MAX_DEPTH, Page, View};
 const WINDOW_BYTES: u64 = 1 << 20;
 /// A request counts as at least this many bytes, because disks also limit the number of requests.
 const REQUEST_BYTES_MIN: u64 = 16 << 10;
+/// A leaf counts as at least this many bytes, even if an earlier request has covered its pages.
+const LEAF_BYTES_MIN: u64 = 2 << 10;
+/// The most leaves in each stage.
+const WINDOW_LEAVES: usize = (WINDOW_BYTES / LEAF_BYTES_MIN) as usize;
 /// The most pages that are requested for a leaf before its header tells its length.
 const PRESUMED_PAGES_MAX: u64 = 8;
 /// The number of branches that are requested beyond the current one, on each level.
 const BRANCHES_AHEAD: usize = 4;
 /// The size of the aligned parts of the file that [`Blocks`] reads.
 const BLOCK_BYTES: u64 = 128 << 10;
-/// A scan stops reading blocks when it has found this many evicted leaves, and one more for each
-/// this many blocks. A few leaves only seem evicted, because their block is still being read.
-const EVICTIONS_TOLERATED: u64 = 16;
+/// The number of blocks after which [`Blocks`] checks for evictions. The first blocks have arrived
+/// by then.
+const UNCHECKED_BLOCKS: usize = 64;
+/// A scan stops reading blocks when more than one in this many checks has found an eviction.
+const CHECKS_PER_EVICTION: usize = 16;
 
 /// The order in which a scan visits the keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -160,32 +166,39 @@ impl Drop for Requests<'_> {
 ///
 /// A scan of a file that was just opened needs all leaves, and a request for each small leaf would
 /// take ten times as long on a cloud volume. The scan cannot know how much memory it may use, so it
-/// reads blocks until it finds that their leaves are evicted before it needs them.
-struct Blocks {
-    /// The blocks that have been read.
-    read: BitSet,
+/// reads blocks until it finds that the earlier blocks are being evicted.
+pub(super) struct Blocks {
     block_pages: u64,
-    /// The number of leaves that were not cached although their block had been read.
-    evictions: u64,
+    /// The requested blocks, as a set and in the order of their requests.
+    requested: BitSet,
+    order: Vec<u64>,
+    evictions: usize,
 }
 
 impl Blocks {
-    fn new(view: View<'_>) -> Self {
+    pub fn new(view: View<'_>) -> Self {
         let block_pages = (BLOCK_BYTES / view.page_size as u64).max(1);
-        Self { read: BitSet::new(view.high.div_ceil(block_pages)), block_pages, evictions: 0 }
+        // A damaged meta page can claim far more pages than the file has.
+        let pages = view.high.min((view.bytes.len() / view.page_size) as u64);
+        let requested = BitSet::new(pages.div_ceil(block_pages));
+        Self { block_pages, requested, order: Vec::new(), evictions: 0 }
     }
 
     /// Returns the pages to request for a leaf that is presumed to have `pages`.
-    fn around(&mut self, view: View<'_>, pages: Range<u64>) -> Range<u64> {
+    pub fn around(&mut self, view: View<'_>, pages: Range<u64>) -> Range<u64> {
         let block = pages.start / self.block_pages;
-        if self.evictions > EVICTIONS_TOLERATED + self.read.ones() / EVICTIONS_TOLERATED {
+        let is_memory_short = self.evictions * CHECKS_PER_EVICTION > self.order.len();
+        if is_memory_short || block >= self.requested.len() || self.requested.get(block) {
             return pages;
         }
-        if self.read.get(block) {
-            self.evictions += u64::from(!view.is_cached(pages.start..pages.start + 1));
-            return pages;
+        if self.order.len() >= UNCHECKED_BLOCKS {
+            // The oldest blocks are evicted first.
+            let old = self.order[self.order.len() / 8] * self.block_pages;
+            self.evictions += usize::from(!view.is_cached(old..old + self.block_pages));
         }
-        block * self.block_pages..pages.end.next_multiple_of(self.block_pages)
+        self.requested.set(block);
+        self.order.push(block);
+        block * self.block_pages..pages.end.max((block + 1) * self.block_pages)
     }
 }
 
@@ -228,9 +241,9 @@ impl<'a> ReadAhead<'a> {
             view,
             blocks: (!view.knows_nodes() && leaves.height > 0).then(|| Blocks::new(view)),
             leaves,
-            begun: VecDeque::new(),
+            begun: VecDeque::with_capacity(WINDOW_LEAVES),
             begun_cost: 0,
-            ready: VecDeque::new(),
+            ready: VecDeque::with_capacity(WINDOW_LEAVES),
             ready_cost: 0,
             visited_cost: 0,
             measured_leaves: 0,
@@ -255,20 +268,27 @@ impl<'a> ReadAhead<'a> {
 
     /// Fills the first stage.
     fn begin(&mut self, window: u64) {
-        let page_size = self.view.page_size as u64;
         let average = self.measured_pages.checked_div(self.measured_leaves).unwrap_or(1);
+        let guess = average.min(PRESUMED_PAGES_MAX);
         let mut blocks = self.blocks.as_mut().filter(|blocks| average < blocks.block_pages / 2);
         let mut requests = Requests::new(self.view);
         while self.begun_cost < window
             && let Some(id) = self.leaves.next()
         {
-            let pages = self.view.presumed_pages(id, average.min(PRESUMED_PAGES_MAX));
+            let pages = self.view.presumed_pages(id, guess);
+            // A gap that is too short for another leaf probably belongs to the previous leaf.
+            if let Some(previous) = self.begun.back_mut()
+                && !self.view.knows_nodes()
+                && (previous.pages.end + 1..previous.pages.end + guess).contains(&id)
+            {
+                requests.add(previous.pages.end..id);
+                previous.pages.end = id;
+            }
             let requested = match &mut blocks {
                 Some(blocks) => blocks.around(self.view, pages.clone()),
                 None => pages.clone(),
             };
-            // Each leaf has a cost, so that the loop also ends if a damaged tree repeats a leaf.
-            let cost = requests.add(requested).max(page_size);
+            let cost = requests.add(requested).max(LEAF_BYTES_MIN);
             self.begun_cost += cost;
             self.begun.push_back(Begun { pages, cost });
         }
@@ -284,9 +304,6 @@ impl<'a> ReadAhead<'a> {
             let end = self.view.read_end(pages.start).unwrap_or(pages.end);
             if end > pages.end {
                 cost += requests.add(pages.end..end);
-            }
-            if let Some(blocks) = &mut self.blocks {
-                blocks.read.set(pages.start / blocks.block_pages);
             }
             self.measured_leaves += 1;
             self.measured_pages += end - pages.start;

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 
 use super::*;
 use crate::backend::Paging;
+use crate::backend::read_ahead::Blocks;
 
 const ROWS: u32 = 2000;
 /// Two rows of this size make a leaf of three pages.
@@ -125,25 +126,32 @@ fn a_scan_of_an_open_database_fetches_no_free_page() {
 }
 
 #[test]
-fn a_start_fetches_small_leaves_in_blocks_only_if_they_stay_cached() {
+fn a_start_fetches_small_leaves_in_blocks() {
     let disk = MemDisk::new();
-    let size = aged(&disk, 3000).size() as usize;
+    drop(aged(&disk, 3000));
     disk.evict();
     drop(open(&disk));
-    assert!(disk.fetches() < ROWS as usize / 10, "{}", disk.fetches());
+    assert!((1..ROWS as usize / 10).contains(&disk.fetches()), "{}", disk.fetches());
+}
 
-    // The page cache loses everything whenever it has 3 MiB.
-    disk.evict();
-    let mut fetched = 0;
-    let mut evict = |_: &[u8], _: &[u8]| {
-        if disk.fetched_bytes() > 3 << 20 {
-            fetched += disk.fetched_bytes();
-            disk.evict();
+#[test]
+fn blocks_are_fetched_only_while_the_earlier_blocks_stay_cached() {
+    let disk = MemDisk::new();
+    let root = filled(&disk).root();
+    let view = root.view();
+    for (evicted_at, last_pages) in [(None, 32), (Some(64), 1)] {
+        disk.evict();
+        let mut blocks = Blocks::new(view);
+        let mut pages = 0..0;
+        for block in 0..80 {
+            if evicted_at == Some(block) {
+                disk.evict();
+            }
+            pages = blocks.around(view, 32 * block + 5..32 * block + 6);
+            view.fetch(pages.clone());
         }
-    };
-    Bolt::open_reading(Arc::new(disk.clone()), db(), OPTIONS, &mut evict).unwrap();
-    fetched += disk.fetched_bytes();
-    assert!((size / 2..2 * size).contains(&fetched), "{fetched} of {size}");
+        assert_eq!(pages.end - pages.start, last_pages);
+    }
 }
 
 #[test]

@@ -136,7 +136,6 @@ enum Operation {
     ReadOnly,
     ListBuckets,
     Seek,
-    ReadAhead,
     Salvage,
     Commit,
     Move(u64),
@@ -151,7 +150,6 @@ impl Operation {
             Self::ReadOnly => open_read_only(&disk_with(nodes), db()).map(drop),
             Self::ListBuckets => snapshot.bucket_names().map(drop),
             Self::Seek => snapshot.cursor(Bucket::Key)?.seek(b"c").map(drop),
-            Self::ReadAhead => snapshot.read_ahead(Bucket::Key, b"c", 1 << 20),
             Self::Salvage => snapshot.salvage(Bucket::Key, &mut |_| Ok(())),
             Self::Commit => delete_c(&bolt),
             Self::Move(id) => can_move(&bolt, id).map(drop),
@@ -177,7 +175,7 @@ fn each_operation_names_the_damage_that_it_meets() {
     // The replaced pages, the operations, and the page and text of the damage that they report.
     let cases: &[(&[Node], &[Operation], u64, &str)] = &[
         (&root_cycle, &[ReadOnly, ListBuckets, Commit, Move(2), Move(7)], 2, TOO_DEEP),
-        (&[branch(5, [("a", 5)])], &[Seek, ReadAhead, Commit, Move(7)], 5, TOO_DEEP),
+        (&[branch(5, [("a", 5)])], &[Seek, Commit, Move(7)], 5, TOO_DEEP),
         (&deep_branches, &[Start, Salvage], 57, TOO_DEEP),
         (&deep_buckets, &[Start], 57, "buckets nested too deep"),
         (&uneven, &[Start], 7, "a leaf at another depth than the others"),
