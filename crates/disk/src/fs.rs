@@ -18,7 +18,7 @@ pub mod mem;
 pub mod real;
 mod residency;
 
-pub use map::prefetch;
+pub(crate) use map::prefetch;
 #[cfg(any(test, feature = "mem-fs"))]
 pub use mem::MemDisk;
 pub use real::RealDisk;

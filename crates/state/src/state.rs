@@ -1,7 +1,7 @@
 //! The replicated state as a whole: loading it, applying entries, and taking commits.
 
 use std::io;
-use std::iter::{self, Peekable};
+use std::iter::Peekable;
 use std::mem;
 use std::ops::{Deref, RangeBounds};
 use std::path::Path;
@@ -26,7 +26,6 @@ use crate::meta::{
     CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, check_version, conf_state_json, damaged,
     number,
 };
-use crate::mvcc::index::PREFETCHED;
 use crate::mvcc::{self, Event, Rows, Step, Store, Writer};
 use crate::quota::Quota;
 use crate::raise::LastRaise;
@@ -290,39 +289,26 @@ impl State {
         let mut applying = Applying { batch: self.writer.begin(), tables, auth };
         applying.batch.must_be_exact = must_be_exact;
         let mut first = true;
-        let mut run = iter::from_fn(|| {
+        while let Some(Entry { index, term, request }) =
             entries.next_if(|entry| mem::take(&mut first) || !entry.changes_auth())
-        });
-        let mut group = Vec::new();
-        'run: loop {
-            group.extend(run.by_ref().take(PREFETCHED));
-            if group.is_empty() {
-                break;
+        {
+            assert_eq!(index, self.index + 1, "invariant I3: entries are applied without a gap");
+            if let Some(request) = request {
+                let applied = applying.apply(index, &request, awaited.contains(&request.id));
+                self.stall = applying.batch.unreadable.take();
+                mutant!(UnreadableEntrySkipped, self.stall = None);
+                if self.stall.is_some() {
+                    break;
+                }
+                done.push(applied);
             }
-            applying.batch.prefetch(group.iter().filter_map(Entry::likely_key));
-            for Entry { index, term, request } in group.drain(..) {
-                assert_eq!(
-                    index,
-                    self.index + 1,
-                    "invariant I3: entries are applied without a gap"
-                );
-                if let Some(request) = request {
-                    let applied = applying.apply(index, &request, awaited.contains(&request.id));
-                    self.stall = applying.batch.unreadable.take();
-                    mutant!(UnreadableEntrySkipped, self.stall = None);
-                    if self.stall.is_some() {
-                        break 'run;
-                    }
-                    done.push(applied);
-                }
-                (self.index, self.term) = (index, term);
-                if done.last().is_some_and(|last| last.effect == Effect::AlarmsChanged) {
-                    self.recorder.read_members(tables);
-                }
-                self.recorder.record(index, applying.batch.digest(), &applying.auth, tables);
-                if applying.batch.work() >= budget {
-                    break 'run;
-                }
+            (self.index, self.term) = (index, term);
+            if done.last().is_some_and(|last| last.effect == Effect::AlarmsChanged) {
+                self.recorder.read_members(tables);
+            }
+            self.recorder.record(index, applying.batch.digest(), &applying.auth, tables);
+            if applying.batch.work() >= budget {
+                break;
             }
         }
         let spent = applying.batch.work();

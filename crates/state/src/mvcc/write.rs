@@ -202,11 +202,6 @@ impl WriteBatch<'_> {
         Revision::new(self.state.revision + 1, (self.events.len() - self.start) as i64)
     }
 
-    /// Prepares for puts of these keys, which come next: see [`Index::prefetch`].
-    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        self.index.read(|index| index.prefetch(keys));
-    }
-
     /// Writes a version and returns the transaction's revision.
     pub fn put(&mut self, leases: &mut dyn LeaseHook, key: &[u8], value: &[u8], lease: i64) -> i64 {
         let at = self.next();

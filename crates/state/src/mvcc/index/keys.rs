@@ -3,14 +3,10 @@
 
 use std::cmp::Ordering;
 
-use etch_disk::fs::prefetch;
-
 /// The growth step of a node's key buffer, in bytes. It is small because most nodes do not change.
 const TEXT_STEP: usize = 192;
 /// The growth step of a node's per-key arrays, in keys.
 pub(super) const KEY_STEP: usize = 8;
-/// Bytes of text that a search prefetches: all of it if the suffixes are short.
-const TEXT_AHEAD: usize = 384;
 
 /// Sorted keys without repeats.
 #[derive(Debug, Default)]
@@ -87,16 +83,8 @@ impl Keys {
         key
     }
 
-    /// Prefetches the node, so that a search does not wait for one cache miss after another.
-    pub fn prefetch(&self) {
-        prefetch(&self.heads);
-        prefetch(&self.ends);
-        prefetch(&self.text[..self.text.len().min(TEXT_AHEAD)]);
-    }
-
     /// Searches the node for a key. Returns `Ok` with its position, or `Err` with the position at which to insert it.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        self.prefetch();
         let prefix = self.prefix();
         let Some(rest) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.len() });

@@ -3,7 +3,7 @@
 //!
 //! `tree` has the keys (`keys`) and a record of the latest change of each (`record`), with a history if there
 //! are more; `log` has recent creations and deletions; `walk` and `compact` visit many keys in steps, so that
-//! the lock is never held for long; `build` fills an index from a database; `prefetch` prepares for a batch of puts.
+//! the lock is never held for long; `build` fills an index from a database.
 
 mod arena;
 mod build;
@@ -14,7 +14,6 @@ mod keys;
 mod log;
 #[cfg(test)]
 mod model;
-mod prefetch;
 mod range;
 mod record;
 #[cfg(test)]
@@ -29,7 +28,6 @@ use etch_mutant::mutant;
 pub use build::Builder;
 pub use changes::{Listed, RangeChanges};
 pub use groups::{Group, Groups};
-pub use prefetch::PREFETCHED;
 pub use types::{Change, Compaction, Counted, Longest, NewVersion, Put, Restored, Version, Walked};
 pub use usage::Usage;
 

@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use etch_disk::fs::prefetch;
 use etch_mutant::mutant;
 
 use super::arena::{Arena, NONE};
@@ -204,13 +203,6 @@ impl Record {
 
     fn history<'a>(&self, histories: &'a Histories) -> Option<&'a History> {
         (self.history != NONE).then(|| &histories[self.history])
-    }
-
-    /// Prefetches the end of the history, where the latest change will go.
-    pub fn prefetch_history(&self, histories: &Histories) {
-        if let Some(History { older, .. }) = self.history(histories) {
-            prefetch(&older[older.len().saturating_sub(1)..]);
-        }
     }
 
     /// Moves the latest change into the history, before the next one takes its place.

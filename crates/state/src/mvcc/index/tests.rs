@@ -316,20 +316,6 @@ fn many_keys() {
 }
 
 #[test]
-fn keys_that_are_searched_together_find_their_own_leaves() {
-    let mut pair = Pair::new(3, 20_000);
-    // The tree has no inner node at first, and two levels of them in the end.
-    for round in 0..60 {
-        let keys: Vec<_> = (0..round).map(|_| pair.key()).collect();
-        let mut searches: Vec<_> = keys.iter().map(|key| (&key[..], 0)).collect();
-        pair.index.tree.find_together(&mut searches);
-        assert!(searches.iter().all(|(key, leaf)| pair.index.tree.find(key) == *leaf));
-        pair.index.prefetch(keys.iter().map(Vec::as_slice));
-        (0..round * 4).for_each(|_| pair.transaction(2));
-    }
-}
-
-#[test]
 fn a_deep_tree_grows_and_shrinks() {
     let key = |n: u64| format!("/registry/pods/{:08}", n.wrapping_mul(7_919) % 100_003);
     let mut index = Index::new();

@@ -6,8 +6,6 @@
 
 mod count;
 
-use etch_disk::fs::prefetch;
-
 use super::arena::{Arena, NONE};
 use super::keys::{KEY_STEP, Keys, grow, shared};
 use super::record::{Histories, Record};
@@ -159,28 +157,6 @@ impl Tree {
             node = inner.children[child_of(inner, key)];
         }
         node
-    }
-
-    /// Finds the leaves of several keys, level by level. Stores each key's leaf in `searches`, and
-    /// prefetches it.
-    pub fn find_together(&self, searches: &mut [(&[u8], u32)]) {
-        searches.iter_mut().for_each(|(_, node)| *node = self.root);
-        for level in 1..=self.height {
-            for (key, node) in &mut *searches {
-                let inner = &self.inners[*node];
-                let child = child_of(inner, key);
-                inner.sums.prefetch(child);
-                *node = inner.children[child];
-            }
-            for (_, node) in &*searches {
-                if level < self.height {
-                    self.inners[*node].keys.prefetch();
-                    prefetch(&self.inners[*node].children);
-                } else {
-                    self.leaves[*node].keys.prefetch();
-                }
-            }
-        }
     }
 
     /// The leaf of a key, and the path to it.

@@ -3,8 +3,6 @@
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 
-use etch_disk::fs::prefetch;
-
 /// The space that keys use: their stored `KeyValue`s in the bucket `key`, without the revisions under which they are
 /// stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,12 +88,6 @@ impl Sums {
     pub fn get(&self, i: usize) -> Usage {
         let Rest { live_bytes, versions, bytes } = self.rest[i];
         Usage { keys: self.keys[i], live_bytes, versions, bytes }
-    }
-
-    /// Prefetches the sums of child `i` into the CPU cache, before [`Sums::change`] updates them.
-    pub fn prefetch(&self, i: usize) {
-        prefetch(&self.keys[i..=i]);
-        prefetch(&self.rest[i..=i]);
     }
 
     pub fn insert(&mut self, i: usize, usage: Usage) {
