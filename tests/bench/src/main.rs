@@ -20,6 +20,7 @@ mod loads;
 mod lock;
 mod measure;
 mod member;
+mod memory_limit;
 mod official;
 mod options;
 mod ordinary;

@@ -13,9 +13,10 @@ use etch_api::pb::etcdserverpb as pb;
 use rustix::fs::{Advice, fadvise};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::memory_limit::MemoryLimit;
 use crate::relay::Relay;
 use crate::server::STATUS;
-use crate::usage::Memory;
+use crate::usage::{self, Memory};
 use crate::{call, device};
 
 /// How long a process may take to end after a signal.
@@ -35,6 +36,8 @@ pub struct Member {
     pub tls_port: Option<u16>,
     /// The relay that delays the traffic on this member's peer port in both directions.
     relay: Option<Relay>,
+    /// The control group of the member, if its memory is limited.
+    memory_limit: Option<MemoryLimit>,
     /// The running process and its memory sampler.
     pub running: Option<(Child, Memory)>,
 }
@@ -53,6 +56,7 @@ impl Member {
             ports,
             tls_port: None,
             relay,
+            memory_limit: None,
             running: None,
         })
     }
@@ -104,6 +108,30 @@ impl Member {
     /// Returns the member's `name=URL` entry for `--initial-cluster`.
     pub fn peer(&self) -> String {
         format!("{}={}", self.name, self.peer_url())
+    }
+
+    /// Returns the command for [`Self::launch`] that runs `program` with at most `memory` bytes. The
+    /// member must not be running.
+    pub fn command(
+        &mut self,
+        program: &Path,
+        is_etch: bool,
+        memory: Option<u64>,
+    ) -> anyhow::Result<Command> {
+        // The new group has the same name.
+        self.memory_limit = None;
+        let Some(bytes) = memory else { return Ok(Command::new(program)) };
+        Ok(self
+            .memory_limit
+            .insert(MemoryLimit::new(self.number, bytes)?)
+            .command(program, is_etch))
+    }
+
+    /// Returns the bytes that the running process has read from disks.
+    pub fn read_bytes(&self) -> anyhow::Result<u64> {
+        let running = self.running.as_ref();
+        let (child, _) = running.ok_or_else(|| anyhow!("{} does not run", self.name))?;
+        usage::read_bytes(child.id())
     }
 
     /// Appends the standard member flags and `flags` to `command`, and starts the process.

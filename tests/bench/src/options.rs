@@ -23,7 +23,8 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
                   (`idle` and those of etcd's `benchmark`) get only one round
   --large STORE   instead of rows: a large store, such as 30 (GiB in one member) or 3x10 (three
                   members); may be given again. Prints their table for docs/reference/benchmarks.md.
-                  Each member needs its size and 5 GiB more on the disk
+                  Each member gets a memory limit of half its size, which needs root, and needs its
+                  size and 5 GiB more on the disk
   --jobs STORE    instead of rows: routine jobs, such as a backup, beside 500 puts of 1 kB a second.
                   STORE is as for --large. Prints their table for docs/reference/benchmarks.md.
                   Without any selection, all rows run, and then `--jobs 1`

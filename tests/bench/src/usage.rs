@@ -72,6 +72,11 @@ pub fn own_cpu() -> anyhow::Result<Duration> {
     cpu(std::process::id())
 }
 
+/// Returns the bytes that a process has read from disks since its start.
+pub fn read_bytes(pid: u32) -> anyhow::Result<u64> {
+    proc_line(pid, "io", "read_bytes:")
+}
+
 fn proc_line(pid: u32, file: &str, name: &str) -> anyhow::Result<u64> {
     let path = format!("/proc/{pid}/{file}");
     let text = fs::read_to_string(&path).map_err(|e| anyhow!("{path}: {e}"))?;

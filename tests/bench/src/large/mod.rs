@@ -1,5 +1,6 @@
-//! Large stores, also beyond the machine's memory. Values have about 12 kB, and half of the versions
-//! are history. etcd and etch start in turn on files that etch has filled, and take the same loads.
+//! Large stores, which have twice the size of each member's memory limit. Values have about 12 kB, and
+//! half of the versions are history. etcd and etch start in turn on files that etch has filled, and
+//! take the same loads.
 
 pub mod objects;
 mod phases;
@@ -16,6 +17,7 @@ use anyhow::{anyhow, ensure};
 use self::phases::Run;
 use self::report::{Column, Figures};
 use crate::engine::Engine;
+use crate::memory_limit::MemoryLimit;
 use crate::options::Options;
 use crate::server::{Server, Subject};
 
@@ -23,6 +25,8 @@ use crate::server::{Server, Subject};
 const VERSION_BYTES: u64 = 13_400;
 /// The space that a member needs for its log and for the puts of the phases, in GiB.
 const SPARE_GIB: u64 = 5;
+/// The lowest memory limit, which only the tiny stores of `--quick` get.
+const MEMORY_BYTES_MIN: u64 = 512 << 20;
 const GIB: f64 = (1 << 30) as f64;
 
 /// The member count and size of a large store.
@@ -61,6 +65,11 @@ impl Store {
         (self.gib * gib / VERSION_BYTES / objects::PER_TXN / 2).max(1)
     }
 
+    /// The memory limit of each member, if a "GiB" has `gib` bytes.
+    fn memory_bytes(self, gib: u64) -> u64 {
+        (self.gib * gib / 2).max(MEMORY_BYTES_MIN)
+    }
+
     /// The disk space for all members, if a "GiB" has `gib` bytes.
     fn disk_bytes(self, gib: u64) -> u64 {
         self.members as u64 * (self.gib + SPARE_GIB) * gib
@@ -70,6 +79,8 @@ impl Store {
 /// Measures both servers on each large store, and prints one table. If a store fails, the table has
 /// the figures up to the failure.
 pub fn run(subjects: &[Subject; 2], options: &Options) -> anyhow::Result<()> {
+    // Without root, fail before the first fill.
+    drop(MemoryLimit::new(0, MEMORY_BYTES_MIN)?);
     for store in &options.large {
         check_free_space(*store, &options.dir, options.scale.gib)?;
     }
@@ -109,15 +120,18 @@ fn measure(
     column: &mut Column,
 ) -> anyhow::Result<()> {
     let objects = store.batches(options.scale.gib) * objects::PER_TXN;
+    let memory = store.memory_bytes(options.scale.gib);
     let run_phases = |server: &mut Server, subject: &Subject, figures: &mut Figures| {
+        server.limit_memory(memory);
         let time = options.scale.time;
         Run { server, subject, objects, time, limit: options.limit, figures }.all()
     };
     let fill = || fill(store, etch, options);
     let mut server = fill()?;
     column.notes.push(format!(
-        "{objects} keys with two versions each, in a file of {:.1} GiB",
-        server.db_len()? as f64 / GIB
+        "{objects} keys with two versions each, in a file of {:.1} GiB, with {:.1} GiB of memory",
+        server.db_len()? as f64 / GIB,
+        memory as f64 / GIB
     ));
     if !options.is_without_etcd {
         if let Err(why) = run_phases(&mut server, etcd, &mut column.etcd) {

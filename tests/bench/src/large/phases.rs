@@ -74,6 +74,10 @@ impl Run<'_> {
         self.record(line, Figure::Exact(self.server.peak_of_asked().anonymous as f64 / 1e6));
     }
 
+    fn record_bytes(&mut self, line: Line, bytes: u64) {
+        self.record(line, Figure::Exact(bytes as f64 / 1e6));
+    }
+
     /// Adds `count` to the total of `line`.
     fn count(&mut self, line: Line, count: u64) {
         let before = match self.figures.get(line) {
@@ -89,6 +93,7 @@ impl Run<'_> {
         if took.is_none() {
             bail!("a member did not start within {:?} (--limit)", self.limit);
         }
+        self.record_bytes(report::START_READ, self.server.read_bytes_of_asked()?);
         self.record_memory(report::START_MEMORY);
         self.server.find_leader()?;
         // Discard the leader's peak of its own start.
@@ -121,6 +126,8 @@ impl Run<'_> {
         })?;
         self.record_time(report::REPLACEMENT, took);
         if took.is_some() {
+            let newest = self.server.members().last().ok_or_else(|| anyhow!("no member"))?;
+            self.record_bytes(report::REPLACEMENT_READ, newest.read_bytes()?);
             return self.server.promote_learner();
         }
         // An unfinished transfer would disturb the compaction, which therefore has one member less.
@@ -134,10 +141,14 @@ impl Run<'_> {
         let limit = self.limit;
         let revision = self.server.status()?.header.unwrap_or_default().revision;
         let request = pb::CompactionRequest { revision, physical: true };
+        let before = self.server.read_bytes_of_asked()?;
         let took = self.beside_puts(limit, || {
             call::unary_within::<pb::CompactionResponse>(addr, COMPACT, &request, limit).map(drop)
         })?;
         self.record_time(report::COMPACTION, took);
+        if took.is_some() {
+            self.record_bytes(report::COMPACTION_READ, self.server.read_bytes_of_asked()? - before);
+        }
         Ok(())
     }
 
@@ -148,11 +159,7 @@ impl Run<'_> {
         let all = self.objects;
         let time = self.time;
         // The two programs leave different parts of the database in the page cache when they start.
-        if let Err(why) = self.server.evict_asked() {
-            println!(
-                "NOT CHECKED: that cold gets begin with an empty cache, which needs root: {why}"
-            );
-        }
+        self.server.evict_asked()?;
         let few = all.min(HOT_OBJECTS);
         let warm =
             Lane { path: RANGE, connections: 4, streams: 4, requests: objects::gets(few, 1) };
@@ -167,6 +174,7 @@ impl Run<'_> {
             )
         };
         let rest = load(objects::gets, few, 1000.0)?;
+        let before = self.server.read_bytes_of_asked()?;
         let (beside, cold) = thread::scope(|scope| {
             let cold = scope.spawn(|| load(objects::gets, all, 1000.0));
             let pages = scope.spawn(|| load(objects::pages, all, 2.0));
@@ -177,6 +185,7 @@ impl Run<'_> {
         self.record_p99(report::HOT, &rest);
         self.record_p99(report::HOT_BESIDE, &beside);
         self.record_p99(report::COLD, &cold);
+        self.record_bytes(report::COLD_READ, self.server.read_bytes_of_asked()? - before);
         Ok(())
     }
 

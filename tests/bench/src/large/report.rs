@@ -18,28 +18,36 @@ const fn line(label: &'static str, unit: &'static str) -> Line {
 }
 
 pub const START: Line = line("startup of a member with an empty page cache", "s");
+pub const START_READ: Line = line("read from the disk by that startup", "MB");
 pub const START_MEMORY: Line = line("anonymous memory of that member at startup", "MB");
 pub const MEMORY: Line = line("peak of the leader's anonymous memory after startup", "MB");
 pub const HOT: Line = line("p99 of gets of cached keys, without other load", "ms");
 pub const HOT_BESIDE: Line = line("p99 of gets of cached keys, during cold reads", "ms");
 pub const COLD: Line = line("p99 of cold gets", "ms");
+pub const COLD_READ: Line = line("read from the disk by the cold gets and lists", "MB");
 pub const SNAPSHOT_SPEED: Line = line("speed of a snapshot", "MB/s");
 pub const REPLACEMENT: Line = line("time until the replacement of a member has caught up", "s");
+pub const REPLACEMENT_READ: Line = line("read from the disk by the new member", "MB");
 pub const COMPACTION: Line = line("time for a compaction", "s");
+pub const COMPACTION_READ: Line = line("read from the disk by the leader's compaction", "MB");
 pub const ELECTIONS: Line = line("elections", "");
 pub const LOST_LEASES: Line = line("lost leases", "");
 pub const REFUSED: Line = line("refused puts", "");
 
-const LINES: [Line; 12] = [
+const LINES: [Line; 16] = [
     START,
+    START_READ,
     START_MEMORY,
     MEMORY,
     HOT,
     HOT_BESIDE,
     COLD,
+    COLD_READ,
     SNAPSHOT_SPEED,
     REPLACEMENT,
+    REPLACEMENT_READ,
     COMPACTION,
+    COMPACTION_READ,
     ELECTIONS,
     LOST_LEASES,
     REFUSED,

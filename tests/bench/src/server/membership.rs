@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -28,7 +27,7 @@ impl Server {
             pb::MemberAddRequest { peer_ur_ls: vec![member.peer_url()], is_learner: true };
         self.change_members::<pb::MemberAddResponse>(MEMBER_ADD, &request)?;
         drop(held);
-        let mut command = Command::new(&self.program);
+        let mut command = member.command(&self.program, self.is_etch, self.memory_limit)?;
         command.args(["--initial-cluster-state", "existing"]);
         member.launch(command, &format!("{},{}", self.cluster(), member.peer()), &self.flags)?;
         let addr = member.addr();

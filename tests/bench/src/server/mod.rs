@@ -48,6 +48,8 @@ pub struct Server {
     front: Option<Proxy>,
     /// The certificates, if the members use TLS.
     certs: Option<Certs>,
+    /// The memory limit of each member in bytes: see [`Self::limit_memory`].
+    memory_limit: Option<u64>,
 }
 
 /// A proxy in front of the server. Loads and measurements then target the proxy.
@@ -76,6 +78,7 @@ impl Server {
             asked: 0,
             front: None,
             certs: None,
+            memory_limit: None,
         };
         server.begin(1)?;
         Ok(server)
@@ -93,6 +96,7 @@ impl Server {
             asked: 0,
             front: None,
             certs: None,
+            memory_limit: None,
         };
         other.begin(self.members.len())?;
         Ok(other)
@@ -176,6 +180,11 @@ impl Server {
     /// Gives the members these flags from their next start on.
     pub fn set_flags(&mut self, flags: Vec<String>) {
         self.flags = flags;
+    }
+
+    /// Limits the memory of each member from the next [`Self::restart_cold`] on, and of new learners.
+    pub fn limit_memory(&mut self, bytes: u64) {
+        self.memory_limit = Some(bytes);
     }
 
     /// Whether the server is etch rather than etcd.
@@ -356,7 +365,8 @@ impl Server {
         let mut took = Duration::ZERO;
         for (at, member) in self.members.iter_mut().enumerate() {
             let began = Instant::now();
-            member.launch(Command::new(&self.program), &cluster, &self.flags)?;
+            let command = member.command(&self.program, self.is_etch, self.memory_limit)?;
+            member.launch(command, &cluster, &self.flags)?;
             let has_started = if at == self.asked {
                 poll(limit, |timeout| serves(member.addr(), timeout))
             } else {
@@ -406,6 +416,11 @@ impl Server {
         self.running().try_fold(Usage::default(), |sum, (member, child, _)| {
             Ok(sum.plus(Usage::read(child.id(), member.addr())?))
         })
+    }
+
+    /// Returns the bytes that the member that clients use has read from disks since its start.
+    pub fn read_bytes_of_asked(&self) -> anyhow::Result<u64> {
+        self.members[self.asked].read_bytes()
     }
 
     /// Evicts the files of the member that clients use from the page cache.
