@@ -254,6 +254,16 @@ impl<'a> ReadAhead<'a> {
     /// Requests more leaves if few are left. Call this each time before the scan goes on to the
     /// next leaf.
     pub fn advance(&mut self) {
+        if self.ready.is_empty() {
+            self.refill();
+        }
+        let cost = self.ready.pop_front().unwrap_or_default();
+        self.ready_cost -= cost;
+        self.visited_cost += cost;
+        self.refill();
+    }
+
+    fn refill(&mut self) {
         // A scan can end at any key, so it requests about as much as it has already used.
         let window = (self.visited_cost / 2).clamp(1, WINDOW_BYTES);
         if self.ready_cost <= window / 2 {
@@ -261,9 +271,6 @@ impl<'a> ReadAhead<'a> {
             self.complete(window);
             self.begin(window);
         }
-        let cost = self.ready.pop_front().unwrap_or_default();
-        self.ready_cost -= cost;
-        self.visited_cost += cost;
     }
 
     /// Fills the first stage.

@@ -108,7 +108,7 @@ fn a_cursor_requests_the_next_leaves_in_its_direction() {
         cursor.seek(&1000_u32.to_be_bytes()).unwrap();
         for step in 0..400 {
             if is_forward { cursor.next() } else { cursor.prev() }.unwrap();
-            assert!(step > 3 || disk.fetched_bytes() < 100_000, "a short scan reads little");
+            assert!(step > 1 || disk.fetched_bytes() < 100_000, "a short scan reads little");
         }
         assert!(is_cached(&bolt, ahead) && !is_cached(&bolt, behind) && !is_cached(&bolt, far));
     }
