@@ -3,6 +3,7 @@ package interop
 // How many bytes a member reads from the disk if its database is not cached, or is larger than its memory.
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -53,6 +54,8 @@ func coldReadBytes(t *testing.T, program, volume string, apps, keys, size int) (
 	for n := range apps * keys {
 		putAll(t, writer, fmt.Sprintf("/app/%02d/%06d=%s", n%apps, n/apps, value))
 	}
+	ctx, cancel := context.WithTimeout(t.Context(), 5*patience)
+	defer cancel()
 	measure := func(read func(*clientv3.Client)) int {
 		// After a restart, the database has all values, and the member assumes nothing about the page cache.
 		s.Restart(t, syscall.SIGTERM)
@@ -66,12 +69,12 @@ func coldReadBytes(t *testing.T, program, volume string, apps, keys, size int) (
 		return bytes
 	}
 	list = measure(func(c *clientv3.Client) {
-		if got := ok[*clientv3.GetResponse](t)(c.Get(timeout(), "/app/03/", clientv3.WithPrefix())); len(got.Kvs) != keys {
+		if got := ok[*clientv3.GetResponse](t)(c.Get(ctx, "/app/03/", clientv3.WithPrefix())); len(got.Kvs) != keys {
 			t.Fatalf("%s lists %d keys", program, len(got.Kvs))
 		}
 	})
 	watch = measure(func(c *clientv3.Client) {
-		responses := c.Watch(timeout(), "/app/03/", clientv3.WithPrefix(), clientv3.WithRev(1))
+		responses := c.Watch(ctx, "/app/03/", clientv3.WithPrefix(), clientv3.WithRev(1))
 		for events := 0; events < keys; {
 			response, isOpen := <-responses
 			if !isOpen {
@@ -127,11 +130,13 @@ func TestDatabaseLargerThanMemoryIsReadOnce(t *testing.T) {
 			s.Wrapper = group.wrapper()
 			s.Start(t)
 			check("the start", s.bytesRead(t))
+			ctx, cancel := context.WithTimeout(t.Context(), 3*patience)
+			defer cancel()
 			client, before := newClient(t, s), s.bytesRead(t)
-			hash := ok[*clientv3.HashKVResponse](t)(client.HashKV(timeout(), s.Endpoint(), 0))
+			hash := ok[*clientv3.HashKVResponse](t)(client.HashKV(ctx, s.Endpoint(), 0))
 			check("HashKV", s.bytesRead(t)-before)
 			before = s.bytesRead(t)
-			ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), hash.Header.Revision, clientv3.WithCompactPhysical()))
+			ok[*clientv3.CompactResponse](t)(client.Compact(ctx, hash.Header.Revision, clientv3.WithCompactPhysical()))
 			check("the compaction", s.bytesRead(t)-before)
 			check("a new member", bytesReadByNewMember(t, c, filepath.Join(volume, "new"), newMemoryCgroup(t, limitMiB)))
 		})
