@@ -13,12 +13,16 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // noScrub turns off the scrubber, whose reads would count too.
 const noScrub = "--scrub-interval=0"
+
+// residencyExpiry is longer than the 4 s for which etch assumes that a page which it has seen is still cached.
+const residencyExpiry = 6 * time.Second
 
 // readAheadsKiB are the defaults of Linux and of RHEL.
 var readAheadsKiB = []int{128, 4096}
@@ -57,8 +61,11 @@ func coldReadBytes(t *testing.T, program, volume string, apps, keys, size int) (
 	ctx, cancel := context.WithTimeout(t.Context(), 5*patience)
 	defer cancel()
 	measure := func(read func(*clientv3.Client)) int {
-		// After a restart, the database has all values, and the member assumes nothing about the page cache.
+		// After a restart, the values are only in the database.
 		s.Restart(t, syscall.SIGTERM)
+		if program == "etch" {
+			time.Sleep(residencyExpiry)
+		}
 		s.evictDatabase(t)
 		before := s.bytesRead(t)
 		read(newClient(t, s))
