@@ -150,9 +150,11 @@ impl<'a> View<'a> {
     }
 
     /// Returns the ID of the page that follows node `id`, which must be below the high-water mark.
-    /// If the view does not know the node, this waits for its header, which must be requested.
+    /// If the view does not know the node, this waits for its header.
     pub fn read_end(self, id: u64) -> Option<u64> {
         self.known_end(id).or_else(|| {
+            // A header that was requested far ahead may have been evicted again.
+            self.fetch(id..id + 1);
             let header = self.bytes.get(self.byte_range(id..id + 1))?;
             Some(id + 1 + u64::from(overflow_of(header, id, self.high).ok()?))
         })
