@@ -1,18 +1,19 @@
-//! Summarizes the membership changes and v2 requests in the WAL. Memory use grows with the number
-//! of membership changes and restarts, not with the length of the WAL.
+//! Summarizes the membership changes, version changes and v2 requests in the WAL. Memory use grows
+//! with the number of these changes and of restarts, not with the length of the WAL.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use etch_api::internal::{RequestKind, decode_entry};
-use etch_api::pb::membershippb::ClusterMemberAttrSetRequest;
+use etch_api::pb::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
 use etch_api::pb::raftpb::{ConfChange, ConfState, Entry, EntryType, Snapshot};
 use etch_api::pb::walpb;
 use etch_disk::fs::Disk;
 use etch_disk::snap::{MembersV2, Snapshotter, decode_v2, has_v2_content};
 use etch_disk::wal::{self, Entries};
 use etch_state::configuration::Configuration;
+use etch_state::version::Version;
 use prost::Message as _;
 
 use crate::v2::request::{Attributes, V2RequestKind, old};
@@ -40,6 +41,9 @@ pub struct LogSummary {
     /// The cluster versions set through v2 requests, as etcd 3.5 and older do, with their
     /// positions.
     versions: Vec<(u64, String)>,
+    /// The entries that set the cluster version or a downgrade, in any format. A downgrade has no
+    /// version here.
+    version_changes: Vec<(u64, Option<Version>)>,
     /// The position of the first entry of each term, and the term.
     terms: Vec<(u64, u64)>,
     /// The position of the first v2 request of any kind, including the requests that members make themselves.
@@ -115,6 +119,18 @@ impl Start {
         later.or_else(|| self.members.as_ref()?.version.clone())
     }
 
+    /// Returns the entries after the entry `index` that set the cluster version or a downgrade: the
+    /// index of each, and the cluster version if the entry sets one.
+    pub fn version_changes_after(
+        &self,
+        summary: &LogSummary,
+        index: u64,
+    ) -> Vec<(u64, Option<Version>)> {
+        let first = self.note.index() + 1;
+        let changes = summary.version_changes.iter().map(|(at, version)| (first + at, *version));
+        changes.filter(|(at, _)| *at > index).collect()
+    }
+
     /// The term of the entry with this index.
     pub fn term(&self, summary: &LogSummary, index: u64) -> u64 {
         let before = index.saturating_sub(self.note.index());
@@ -161,6 +177,7 @@ impl LogSummary {
             }
             Some(V2RequestKind::Version(version)) => {
                 self.old.get_or_insert(self.count);
+                self.version_changes.push((self.count, version.parse().ok()));
                 self.versions.push((self.count, version));
             }
             Some(request @ (V2RequestKind::Read | V2RequestKind::Client)) => {
@@ -170,16 +187,29 @@ impl LogSummary {
                 self.old.get_or_insert(self.count);
                 self.old_client.get_or_insert(self.count);
             }
-            None => {
-                let entry = decode_entry(data).unwrap_or_default();
-                if entry.kind == Some(RequestKind::ClusterMemberAttrSet)
-                    && let Ok(request) = ClusterMemberAttrSetRequest::decode(entry.body)
+            None => self.see_v3(data),
+        }
+    }
+
+    fn see_v3(&mut self, data: &bytes::Bytes) {
+        let entry = decode_entry(data).unwrap_or_default();
+        match entry.kind {
+            Some(RequestKind::ClusterMemberAttrSet) => {
+                if let Ok(request) = ClusterMemberAttrSetRequest::decode(entry.body)
                     && let Some(set) = request.member_attributes
                 {
                     let attributes = Attributes { name: set.name, client_urls: set.client_urls };
                     self.published.push((self.count, request.member_id, attributes));
                 }
             }
+            Some(RequestKind::ClusterVersionSet) => {
+                let request = ClusterVersionSetRequest::decode(entry.body).unwrap_or_default();
+                self.version_changes.push((self.count, request.ver.parse().ok()));
+            }
+            Some(RequestKind::DowngradeInfoSet | RequestKind::DowngradeVersionTest) => {
+                self.version_changes.push((self.count, None));
+            }
+            _ => {}
         }
     }
 }
@@ -190,6 +220,7 @@ impl Entries for LogSummary {
         self.changes.retain(|(position, _)| *position < count);
         self.published.retain(|(position, ..)| *position < count);
         self.versions.retain(|(position, _)| *position < count);
+        self.version_changes.retain(|(position, _)| *position < count);
         self.terms.retain(|(position, _)| *position < count);
         self.old = self.old.filter(|position| *position < count);
         self.old_write = self.old_write.filter(|position| *position < count);

@@ -1,8 +1,9 @@
 //! Repairs a member's files, working on a copy.
 //!
 //! The copy gets the membership from the raft log, the requested storage version, and a raft
-//! snapshot at the applied index, so that no release replays older entries. The copy replaces the
-//! original files once it passes all checks.
+//! snapshot at the applied index, so that no release replays older entries. Later entries stay in the
+//! log, because the cluster may have committed them. The copy replaces the original files once it
+//! passes all checks.
 
 use std::fs;
 use std::io::{self, BufRead as _};
@@ -23,11 +24,11 @@ use etch_state::members::{Downgrade, Members};
 use etch_state::offline;
 use etch_state::version::Version;
 
-use super::Doctor;
 use super::facts::{Data, Input, Log};
-use super::finding::{Finding, OLDEST};
+use super::finding::{Finding, Target};
 use super::report::Report;
 use super::swap::{self, Swap};
+use super::{Doctor, versions};
 use crate::{exit, failed, files};
 
 /// Fixes the repairable findings, after asking for confirmation. Returns the report for the
@@ -43,6 +44,10 @@ pub fn run(
         let why = "--repair needs a data directory: restore the snapshot first, and then repair the restored directory";
         return Err(Failure::new(exit::BAD_ARGS, why));
     };
+    if let Some(pending) = report.findings.iter().find(|f| f.code == versions::PENDING) {
+        let Finding { what, action, .. } = pending;
+        return Err(failed(format!("cannot repair yet: {what}: {action}")));
+    }
     let codes: Vec<&str> = report.findings.iter().filter(|f| f.is_due()).map(|f| f.code).collect();
     if codes.is_empty() {
         eprintln!("There is nothing to repair.");
@@ -164,7 +169,6 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> anyhow::Result<(
         );
     }
     let term = log.start.term(&log.summary, data.applied);
-    let lower = lower(doctor, &data, &log)?;
 
     let mut members = data.members.clone();
     let mut batch = Batch::new();
@@ -175,7 +179,7 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> anyhow::Result<(
             members.set_attributes(id, published.name, published.client_urls, &mut batch);
         }
     }
-    if let Some(version) = lower {
+    if let Some(version) = lower(doctor, &data) {
         members.set_version(version, &mut batch);
         // etcd 3.5 refuses to start while a downgrade to another version is enabled.
         members.set_downgrade(Downgrade::default(), &mut batch);
@@ -208,18 +212,8 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> anyhow::Result<(
 }
 
 /// Returns the version to downgrade the data to, if `--target` is older than the data.
-fn lower(doctor: &Doctor<'_>, data: &Data, log: &Log) -> anyhow::Result<Option<Version>> {
-    let asked = doctor.asked.map(|target| target.version());
-    let Some(version) = asked.filter(|version| *version < data.version) else { return Ok(None) };
-    if log.last() > data.applied {
-        bail!(
-            "the log continues to entry {}, and the database ends at {}: start the release that wrote the data once \
-             more, and stop it cleanly",
-            log.last(),
-            data.applied
-        );
-    }
-    Ok(Some(version).filter(|version| version.minor >= OLDEST))
+fn lower(doctor: &Doctor<'_>, data: &Data) -> Option<Version> {
+    doctor.asked.map(Target::version).filter(|version| *version < data.version)
 }
 
 /// Encodes the members as the v2 store payload of a snapshot file.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::internal::{RequestKind, encode_entry};
 use etch_api::pb::etcdserverpb::{Metadata, PutRequest};
+use etch_api::pb::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState};
 use etch_api::pb::walpb;
@@ -25,6 +26,7 @@ use etch_state::offline;
 use etch_state::version::{ETCD, Version};
 use prost::Message as _;
 
+use super::log::{LogSummary, Start};
 use super::no_member;
 use super::repair::DiscardEntries;
 use super::swap::{self, Swap};
@@ -222,6 +224,50 @@ fn a_database_that_the_next_start_replaces_is_not_repaired() {
     let old = (content(&dir.at("data")), content(&dir.at("log")));
     assert_eq!(doctor(&dir, &["--target", "3.6", "--repair", "--yes"]), 1);
     assert!((content(&dir.at("data")), content(&dir.at("log"))) == old);
+}
+
+/// Appends an entry with the index 2, which is neither committed nor applied.
+fn append_unapplied(dir: &Dir, kind: RequestKind, body: &[u8]) {
+    let options = wal::Options { segment_bytes: 1 << 20, ..wal::Options::default() };
+    let start = walpb::Snapshot::of(0, 0, None);
+    let opened =
+        Wal::open_with(files::disk(), &dir.at("log"), &start, options, &mut DiscardEntries);
+    let mut log = opened.unwrap().0;
+    let entries = vec![Entry::normal(2, 2, encode_entry(1, kind, body))];
+    log.append(&wal::Batch { entries, hard_state: Some(HardState::of(2, 1, 1)) }).unwrap();
+    log.close().unwrap();
+}
+
+#[test]
+fn a_repair_keeps_an_unapplied_write_and_does_not_commit_it() {
+    let dir = member();
+    append_unapplied(&dir, RequestKind::Put, &PutRequest::default().encode_to_vec());
+    assert_eq!(doctor(&dir, REPAIR), 2, "the lost lease is left");
+    let start = Start::find(&files::disk(), &dir.at("log"), &dir.at("data/member/snap")).unwrap();
+    let mut summary = LogSummary::default();
+    let found = wal::replay(&RealDisk::new(), &dir.at("log"), &start.note, &mut summary).unwrap();
+    assert_eq!((start.note.index(), start.note.term(), summary.len()), (1, 1, 1));
+    assert_eq!(found.hard_state, HardState::of(2, 1, 1));
+}
+
+#[test]
+fn an_unapplied_version_or_downgrade_prevents_a_repair() {
+    let set = |ver: &str| ClusterVersionSetRequest { ver: ver.into() }.encode_to_vec();
+    let downgrade = DowngradeInfoSetRequest { enabled: true, ver: "3.6.0".into() };
+    for (minor, kind, body, status) in [
+        (7, RequestKind::ClusterVersionSet, set("3.6.0"), 1),
+        (7, RequestKind::DowngradeInfoSet, downgrade.encode_to_vec(), 1),
+        // The database has the target's version, but the log raises it.
+        (5, RequestKind::ClusterVersionSet, set("3.7.0"), 1),
+        (5, RequestKind::ClusterVersionSet, set("3.5.0"), 2),
+    ] {
+        let version = Version { major: 3, minor, patch: 0 };
+        let dir = member_of(version, &[ConfChangeType::ConfChangeAddNode]);
+        append_unapplied(&dir, kind, &body);
+        let old = content(&dir.path);
+        assert_eq!(doctor(&dir, REPAIR), status, "3.{minor}, {kind:?}");
+        assert!(content(&dir.path) == old);
+    }
 }
 
 #[test]

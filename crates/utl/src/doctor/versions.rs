@@ -6,6 +6,9 @@ use etch_state::version::{ETCD, Version};
 use super::facts::{Data, Log};
 use super::finding::{Finding, OLDEST, Severity, Target};
 
+/// The code of the finding for a version change that the database has not applied yet.
+pub const PENDING: &str = "version-change-pending";
+
 /// Runs the version checks, and adds the findings to `out`.
 pub fn look(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Finding>) {
     let written = data.version;
@@ -23,6 +26,7 @@ pub fn look(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Fi
         out.push(finding.on(targets, |_| Some((Severity::Note, effect))));
     }
     if let Some(log) = log {
+        out.extend(pending_change(data, log, targets));
         old_requests(log, targets, out);
     }
 }
@@ -45,6 +49,25 @@ fn too_new(written: Version, is_member: bool, targets: &[Target]) -> Finding {
         (written > target.version()).then_some((Severity::Error, text))
     });
     if can_lower { finding.repairable() } else { finding }
+}
+
+/// Returns the finding for unapplied entries that set the cluster version or a downgrade. The target
+/// would apply such an entry after its start, and so undo a repair. The entry cannot be dropped,
+/// because other members may have applied it.
+fn pending_change(data: &Data, log: &Log, targets: &[Target]) -> Option<Finding> {
+    let changes = log.start.version_changes_after(&log.summary, data.applied);
+    let (index, _) = changes.first()?;
+    let newest = changes.iter().filter_map(|(_, version)| *version).fold(data.version, Ord::max);
+    let what = format!(
+        "entry {index} of the log sets the cluster version or a downgrade, and the database ends at entry {}",
+        data.applied
+    );
+    let action = "start all members with the release that they ran last, including the repaired members. Wait until all \
+     are healthy, stop them, and repair each member again";
+    Some(Finding::new(PENDING, what, action).on(targets, |target| {
+        let effect = "can stop when it applies the entry";
+        (newest.cluster() > target.version()).then_some((Severity::Error, effect))
+    }))
 }
 
 /// Returns the finding for an upgrade that skips a minor version, which etcd does not support.
