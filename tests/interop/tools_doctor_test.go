@@ -320,7 +320,7 @@ func TestDoctorRemovedMembers(t *testing.T) {
 func TestDoctorFlags(t *testing.T) {
 	t.Parallel()
 	known := map[string]bool{}
-	for _, program := range []string{oldEtcd(t, "3.4"), oldEtcd(t, "3.5"), oldEtcd(t, "3.6"), "etcd"} {
+	for _, program := range []string{oldEtcd(t, "3.4"), oldEtcd(t, "3.5"), oldEtcd(t, "3.6"), "etcd", "etch"} {
 		maps.Copy(known, helpFlags(t, program))
 	}
 	// The help texts leave some out.
@@ -339,7 +339,7 @@ func TestDoctorFlags(t *testing.T) {
 		d, _ := doctor(t, s.Dir, "--target", target, "--config-file", path)
 		var named []string
 		for _, f := range d.Findings {
-			if strings.HasSuffix(f.Code, "-flag") {
+			if strings.HasSuffix(f.Code, "-flag") && f.Code != "missing-flag" {
 				_, name, _ := strings.Cut(f.What, "--")
 				named = append(named, name)
 			}

@@ -104,7 +104,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("proxy", &["api", "cli", "rpc", "os", "net", "tls", "json", "transcode", "client", "gotext"]),
     // `utl` never connects to a member.
-    ("utl", &["api", "cli", "disk", "net", "raft-node", "state", "values", "yaml", "gotext"]),
+    (
+        "utl",
+        &["api", "cli", "config", "disk", "net", "raft-node", "state", "values", "yaml", "gotext"],
+    ),
     (
         "etch",
         &[

@@ -92,7 +92,7 @@ fn note_later_documents(path: &str, text: &str, is_check: bool, notes: &mut Vec<
 
 /// Returns `true` if the flag is set by a top-level key of the file, and not by a key in a nested
 /// section.
-fn is_top_level(name: &str) -> bool {
+pub(super) fn is_top_level(name: &str) -> bool {
     group_of(name).is_none() && !NOT_IN_FILE.contains(&name)
 }
 

@@ -16,6 +16,7 @@ mod former;
 pub mod gates;
 mod groups;
 mod help;
+pub mod in_etcd;
 mod integrity;
 pub mod limits;
 mod loaded;

@@ -66,8 +66,7 @@ fn generated() -> String {
 
 /// Lists the flags that etcd lacks, which an operator must remove when switching back to etcd.
 fn own_flags() -> String {
-    let own = table::all().filter(|flag| !flag.is_in_etcd);
-    let mut names: Vec<_> = own.map(|flag| flag.name).collect();
+    let mut names: Vec<_> = crate::in_etcd::own_flags().collect();
     names.sort_unstable();
     let lines: Vec<_> =
         names.chunks(4).map(|line| format!("`--{}`", line.join("`, `--"))).collect();

@@ -30,6 +30,8 @@ pub struct Node {
     pub line: usize,
     /// The node's content.
     pub value: Value,
+    /// Whether a scalar is marked as a string, for example with quotes.
+    pub is_text: bool,
 }
 
 /// The content of a YAML node.
@@ -101,7 +103,9 @@ pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
 
 /// Reads the first document of a text. It is refused if its aliases make it too deep or too large.
 pub fn parse(text: &str) -> Result<Rc<Node>, Invalid> {
-    documents(text).next().unwrap_or_else(|| Ok(Rc::new(Node { line: 1, value: Value::Null })))
+    documents(text)
+        .next()
+        .unwrap_or_else(|| Ok(Rc::new(Node { line: 1, value: Value::Null, is_text: false })))
 }
 
 /// Reads the documents of a text one after the other. The caller must stop at the first error.
@@ -179,14 +183,14 @@ impl Builder {
                     true => Value::Null,
                     false => Value::Scalar(text.into_owned()),
                 };
-                (anchor, Rc::new(Node { line, value }), extent)
+                (anchor, Rc::new(Node { line, value, is_text }), extent)
             }
             Event::SequenceStart(_, anchor, _) => {
-                self.begin(anchor, Node { line, value: Value::List(Vec::new()) });
+                self.begin(anchor, Node { line, value: Value::List(Vec::new()), is_text: false });
                 return Ok(None);
             }
             Event::MappingStart(_, anchor, _) => {
-                self.begin(anchor, Node { line, value: Value::Keys(Vec::new()) });
+                self.begin(anchor, Node { line, value: Value::Keys(Vec::new()), is_text: false });
                 return Ok(None);
             }
             Event::SequenceEnd | Event::MappingEnd => {

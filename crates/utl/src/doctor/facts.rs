@@ -92,9 +92,4 @@ impl Log {
         let differences = configuration.map(compare).unwrap_or_default();
         Ok(Self { start, summary, differences })
     }
-
-    /// The last entry's index.
-    pub fn last(&self) -> u64 {
-        self.start.note.index() + self.summary.len()
-    }
 }

@@ -1,8 +1,6 @@
 //! Checks settings against the flags that each etcd release has removed or added. A test compares
 //! the tables with the real binaries.
 
-use etch_yaml::scalar;
-
 use super::finding::{Finding, Severity, Target};
 use super::settings::{Form, Setting, Settings};
 
@@ -128,14 +126,13 @@ static SINCE_3_6: &[&str] = &[
 static OLD_VALUES: &[(u32, &str, &str, &str)] =
     &[(5, "logger", "capnslog", "use --logger=zap"), (6, "v2-deprecation", "not-yet", "remove it")];
 
-/// Size flags. Only etch accepts a unit, as in `8GB`, in their values.
-const SIZES: &[&str] =
-    &["bootstrap-defrag-threshold-megabytes", "max-request-bytes", "quota-backend-bytes"];
+/// Feature gates that were added in etcd 3.7.
+const GATES_SINCE_3_7: &[&str] = &["FastLeaseKeepAlive", "PriorityRequest"];
 
 /// Checks the server's settings for each target, and adds the findings to `out`.
 pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     for setting in &settings.list {
-        let key = KEYS.iter().find(|(key, ..)| setting.form == Form::Key && *key == setting.name);
+        let key = KEYS.iter().find(|(key, ..)| setting.is_key() && *key == setting.name);
         let name = key.map_or(setting.name.as_str(), |(_, flag, _)| flag);
         if let Some((since, _, instead)) = GONE.iter().find(|(_, names, _)| names.contains(&name)) {
             let code = "removed-flag";
@@ -147,13 +144,18 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
             }));
         }
         if SINCE_3_6.contains(&name) {
-            let why = "remove it for this release";
-            out.push(unknown(setting, "new-flag", why, targets, |target| target.minor() < 6));
+            let former = format!("experimental-{name}");
+            let action =
+                match has_flag(Target::Etcd(5), &former) && !has_flag(Target::Etcd(7), &former) {
+                    true => format!("use the name {former}"),
+                    false => "remove it for this release".to_owned(),
+                };
+            out.push(unknown(setting, "new-flag", &action, targets, |target| target.minor() < 6));
         }
         let old =
             OLD_VALUES.iter().find(|(_, flag, value, _)| (*flag, *value) == (name, &setting.value));
         // etcd does not validate `v2-deprecation` in a configuration file.
-        let counts = setting.form != Form::Key || name == "logger";
+        let counts = !setting.is_key() || name == "logger";
         if let Some((since, _, value, instead)) = old.filter(|_| counts) {
             let what = format!("line {}: {} has the value {value}", setting.line, setting.shown());
             let finding = Finding::new("removed-value", what, *instead).on(targets, |target| {
@@ -162,23 +164,27 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
             });
             out.push(finding);
         }
-        if SIZES.contains(&name) {
-            out.extend(size_with_unit(setting, targets));
+        if name == "feature-gates" {
+            out.extend(new_gate(setting, targets));
         }
     }
     dangerous(settings, targets, out);
 }
 
-fn size_with_unit(setting: &Setting, targets: &[Target]) -> Option<Finding> {
-    let Setting { line, value, .. } = setting;
-    let has_unit = scalar::integer(value).is_none() && scalar::size(value).is_some();
-    has_unit.then(|| {
-        let what = format!("line {line}: {} has the value {value}", setting.shown());
-        Finding::new("size-unit", what, "write a number without a unit").on(targets, |target| {
-            let text = "does not start: the value is invalid";
-            (target != Target::Etch).then_some((Severity::Error, text))
-        })
-    })
+/// Returns `false` if the flag `name` was removed before this release of etcd, or added after it.
+pub fn has_flag(target: Target, name: &str) -> bool {
+    let is_gone =
+        GONE.iter().any(|(since, names, _)| target.minor() >= *since && names.contains(&name));
+    !is_gone && (target.minor() >= 6 || !SINCE_3_6.contains(&name))
+}
+
+fn new_gate(setting: &Setting, targets: &[Target]) -> Option<Finding> {
+    let gate = GATES_SINCE_3_7.iter().find(|gate| setting.value.contains(**gate))?;
+    let what = format!("{} has the gate {gate}", setting.place());
+    Some(Finding::new("new-gate", what, "remove the gate").on(targets, |target| {
+        let text = "does not start: unrecognized feature gate";
+        (target == Target::Etcd(6)).then_some((Severity::Error, text))
+    }))
 }
 
 /// Returns the finding for a setting that some releases do not know. An unknown flag prevents
@@ -190,18 +196,18 @@ fn unknown(
     targets: &[Target],
     is_unknown: impl Fn(Target) -> bool,
 ) -> Finding {
-    let what = format!("line {}: {}", setting.line, setting.shown());
-    Finding::new(code, what, action).on(targets, |target| {
+    Finding::new(code, setting.place(), action).on(targets, |target| {
         let effect = match setting.form {
-            Form::Flag => {
-                let text =
-                    format!("does not start: flag provided but not defined: -{}", setting.name);
-                (Severity::Error, text)
-            }
-            Form::Key | Form::Variable => (Severity::Warning, "ignores it".to_owned()),
+            Form::Flag => (Severity::Error, undefined(setting)),
+            Form::Key(_) | Form::Variable => (Severity::Warning, "ignores it".to_owned()),
         };
         is_unknown(target).then_some(effect)
     })
+}
+
+/// Returns the effect of a flag that the target does not know.
+pub fn undefined(flag: &Setting) -> String {
+    format!("does not start: flag provided but not defined: -{}", flag.name)
 }
 
 /// Warns about settings that are dangerous to leave enabled.
@@ -221,8 +227,7 @@ fn dangerous(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     for (name, effect, action) in rows {
         let last = settings.list.iter().rev().find(|s| s.name == name);
         let Some(setting) = last.filter(|s| s.is_on()) else { continue };
-        let what = format!("line {}: {}", setting.line, setting.shown());
-        let finding = Finding::new(name, what, action);
+        let finding = Finding::new(name, setting.place(), action);
         out.push(finding.on(targets, |_| Some((Severity::Warning, effect))));
     }
 }
@@ -230,20 +235,22 @@ fn dangerous(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::settings::Shape;
+
+    const KEY: Form = Form::Key(Shape::Plain);
 
     #[test]
     fn a_key_is_replaced_by_a_key() {
-        let setting =
-            Setting { name: "discovery".into(), value: "u".into(), line: 1, form: Form::Key };
+        let setting = Setting { name: "discovery".into(), value: "u".into(), line: 1, form: KEY };
         let mut out = Vec::new();
-        look(&Settings { list: vec![setting] }, &[Target::Etch], &mut out);
+        look(&Settings { list: vec![setting], is_given: true }, &[Target::Etch], &mut out);
         assert_eq!(out[0].action, "use the key discovery-config");
     }
 
     fn codes(form: Form, name: &str, value: &str, target: Target) -> Vec<(&'static str, Severity)> {
         let setting = Setting { name: name.into(), value: value.into(), line: 1, form };
         let mut out = Vec::new();
-        look(&Settings { list: vec![setting] }, &[target], &mut out);
+        look(&Settings { list: vec![setting], is_given: true }, &[target], &mut out);
         out.iter().filter_map(|f| Some((f.code, f.severity()?))).collect()
     }
 
@@ -252,7 +259,7 @@ mod tests {
         use Severity::{Error, Warning};
         use Target::{Etcd, Etch};
         assert_eq!(codes(Form::Flag, "enable-v2", "true", Etcd(6)), [("removed-flag", Error)]);
-        assert_eq!(codes(Form::Key, "enable-v2", "true", Etch), [("removed-flag", Warning)]);
+        assert_eq!(codes(KEY, "enable-v2", "true", Etch), [("removed-flag", Warning)]);
         assert_eq!(codes(Form::Flag, "enable-v2", "true", Etcd(5)), []);
         assert_eq!(codes(Form::Flag, "max-learners", "2", Etcd(5)), [("new-flag", Error)]);
         let brief = "experimental-warning-unary-request-duration";
@@ -264,19 +271,11 @@ mod tests {
         let value = codes(Form::Flag, "v2-deprecation", "not-yet", Etcd(6));
         assert_eq!(value, [("removed-value", Error)]);
         let key = "experimental-snapshot-catch-up-entries";
-        assert_eq!(codes(Form::Key, key, "5", Etcd(7)), [("removed-flag", Warning)]);
-        assert_eq!(codes(Form::Key, "force-new-cluster", "false", Etch), []);
+        assert_eq!(codes(KEY, key, "5", Etcd(7)), [("removed-flag", Warning)]);
+        assert_eq!(codes(KEY, "force-new-cluster", "false", Etch), []);
         assert_eq!(
             codes(Form::Flag, "force-new-cluster", "", Etch),
             [("force-new-cluster", Warning)]
         );
-    }
-
-    #[test]
-    fn only_etch_takes_a_size_with_a_unit() {
-        let quota = |value, target| codes(Form::Variable, "quota-backend-bytes", value, target);
-        assert_eq!(quota("8GB", Target::Etcd(7)), [("size-unit", Severity::Error)]);
-        assert_eq!(quota("8GB", Target::Etch), []);
-        assert_eq!(quota("8000000000", Target::Etcd(7)), []);
     }
 }

@@ -3,6 +3,8 @@
 //! module.
 
 mod damage;
+mod data_dir;
+mod etch_only;
 mod facts;
 mod finding;
 mod flags;
@@ -164,6 +166,8 @@ impl Doctor<'_> {
         let targets = self.targets(data.map(|data| data.version.minor));
         let mut out = Vec::new();
         flags::look(&self.settings, &targets, &mut out);
+        etch_only::look(&self.settings, &targets, &mut out);
+        data_dir::look(&self.settings, input, self.path, &targets, &mut out);
         match &opened {
             Ok((database, data)) => {
                 let in_use = damage::look(input, database, &targets, &mut out);

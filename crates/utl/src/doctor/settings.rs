@@ -3,11 +3,12 @@
 
 use std::fs;
 use std::path::Path;
+use std::rc::Rc;
 
 use anyhow::anyhow;
 use etch_cli::Failure;
 use etch_gotext as go;
-use etch_yaml::{Node, Value, scalar};
+use etch_yaml::{Key, Node, Value, scalar};
 
 use crate::failed;
 
@@ -19,17 +20,29 @@ const OTHERS: &[&str] = &["apiVersion", "kind", "services"];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// A key of etcd's configuration file.
-    Key,
+    Key(Shape),
     /// An environment variable.
     Variable,
     /// A flag of the command line.
     Flag,
 }
 
+/// How the value of a key is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// A single value without quotes.
+    Plain,
+    /// A single value that is marked as a string.
+    Quoted,
+    List,
+    /// No value, or a nested section.
+    Other,
+}
+
 /// One setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// The flag's name.
+    /// The flag's name, or the key. A key in a nested section has the form `section.key`.
     pub name: String,
     pub value: String,
     pub line: usize,
@@ -40,17 +53,27 @@ impl Setting {
     /// Returns the setting's name as it is spelled in the file.
     pub fn shown(&self) -> String {
         match self.form {
-            Form::Key => self.name.clone(),
+            Form::Key(_) => self.name.clone(),
             Form::Variable => format!("ETCD_{}", self.name.to_uppercase().replace('-', "_")),
             Form::Flag => format!("--{}", self.name),
         }
+    }
+
+    /// Returns the setting's line and name, for a finding.
+    pub fn place(&self) -> String {
+        format!("line {}: {}", self.line, self.shown())
+    }
+
+    /// Returns whether the setting is a key of etcd's configuration file.
+    pub fn is_key(&self) -> bool {
+        matches!(self.form, Form::Key(_))
     }
 
     /// Returns whether this boolean setting is enabled. A missing value means true only for a flag.
     pub fn is_on(&self) -> bool {
         match self.form {
             Form::Flag => scalar::boolean(&self.value) != Some(false),
-            Form::Key | Form::Variable => scalar::boolean(&self.value) == Some(true),
+            Form::Key(_) | Form::Variable => scalar::boolean(&self.value) == Some(true),
         }
     }
 }
@@ -59,6 +82,8 @@ impl Setting {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub list: Vec<Setting>,
+    /// Whether a file was given. A file without settings leaves all of them at their defaults.
+    pub is_given: bool,
 }
 
 impl Settings {
@@ -82,18 +107,12 @@ impl Settings {
         if let Ok(Value::Keys(keys)) = root.as_ref().map(|root| &root.value)
             && !keys.iter().any(|(key, _)| OTHERS.contains(&key.text.as_str()))
         {
-            let setting = |(key, node): &(etch_yaml::Key, std::rc::Rc<Node>)| Setting {
-                name: key.text.to_lowercase(),
-                value: written(node),
-                line: key.line,
-                form: Form::Key,
-            };
-            return Ok(Self { list: keys.iter().map(setting).collect() });
+            return Ok(Self { list: flatten("", keys), is_given: true });
         }
         let list = scan(&text);
         match (list.is_empty(), root.map(|root| matches!(root.value, Value::Null))) {
             // An empty file is valid: it leaves all settings at their defaults.
-            (false, _) | (true, Ok(true)) => Ok(Self { list }),
+            (false, _) | (true, Ok(true)) => Ok(Self { list, is_given: true }),
             (true, Err(why)) => Err(why),
             (true, Ok(false)) => Err(anyhow!(": the file has no setting of etcd")),
         }
@@ -101,8 +120,13 @@ impl Settings {
 
     /// Returns the value of the last occurrence of a setting, unless that value is empty.
     pub fn get(&self, name: &str) -> Option<&str> {
+        self.find(name).map(|setting| setting.value.as_str())
+    }
+
+    /// Returns the last occurrence of a setting, unless its value is empty.
+    pub fn find(&self, name: &str) -> Option<&Setting> {
         let found = self.list.iter().rev().find(|setting| setting.name == name);
-        found.map(|setting| setting.value.as_str()).filter(|value| !value.is_empty())
+        found.filter(|setting| !setting.value.is_empty())
     }
 
     /// Returns a setting's value as an integer.
@@ -116,12 +140,25 @@ impl Settings {
     }
 }
 
-/// Returns the text of a YAML scalar, or an empty string for any other node.
-fn written(node: &Node) -> String {
-    match &node.value {
-        Value::Scalar(text) => text.clone(),
-        Value::Null | Value::List(_) | Value::Keys(_) => String::new(),
+/// Returns a setting for each key, including the keys of nested sections.
+fn flatten(prefix: &str, keys: &[(Key, Rc<Node>)]) -> Vec<Setting> {
+    let mut list = Vec::new();
+    for (key, node) in keys {
+        let name = format!("{prefix}{}", key.text.to_lowercase());
+        let (value, shape) = match &node.value {
+            Value::Scalar(text) if node.is_text => (text.clone(), Shape::Quoted),
+            Value::Scalar(text) => (text.clone(), Shape::Plain),
+            Value::List(_) => (String::new(), Shape::List),
+            Value::Null | Value::Keys(_) => (String::new(), Shape::Other),
+        };
+        list.push(Setting { name: name.clone(), value, line: key.line, form: Form::Key(shape) });
+        if let Value::Keys(inner) = &node.value
+            && etch_config::in_etcd::is_section(&name)
+        {
+            list.extend(flatten(&format!("{name}."), inner));
+        }
     }
+    list
 }
 
 /// Finds flags and `ETCD_*` variables in arbitrary text, skipping comment lines.
@@ -241,8 +278,12 @@ mod tests {
     fn every_file_that_etcd_is_started_with_is_read() {
         let yaml =
             "# etcd\nname: m1\nenable-v2: true\nclient-transport-security:\n  auto-tls: true\n";
-        let found =
-            [("name", "m1", 2), ("enable-v2", "true", 3), ("client-transport-security", "", 4)];
+        let found = [
+            ("name", "m1", 2),
+            ("enable-v2", "true", 3),
+            ("client-transport-security", "", 4),
+            ("client-transport-security.auto-tls", "true", 5),
+        ];
         assert_eq!(read(yaml), want(&found));
 
         let pod = "apiVersion: v1\nkind: Pod\nspec:\n  containers:\n  - command:\n    - etcd\n    - --name=m1\n    \
@@ -306,7 +347,7 @@ mod tests {
         }
         let settings = Settings::parse(b"quota-backend-bytes: 8.589934592e+09").unwrap();
         assert_eq!(settings.size("quota-backend-bytes"), Some(8 << 30));
-        assert_eq!(Settings::parse(b"# nothing\n").unwrap(), Settings::default());
+        assert_eq!(Settings::parse(b"# nothing\n").unwrap().list, []);
     }
 
     #[test]

@@ -1,0 +1,100 @@
+//! Checks whether the settings lead the target to the examined data directory. A server that looks
+//! in another directory finds no data, and creates an empty cluster without authentication.
+
+use std::fs;
+use std::path::Path;
+
+use super::facts::Input;
+use super::finding::{Finding, Severity, Target};
+use super::settings::{Form, Settings};
+
+/// Checks the settings against the data directory `dir`, and adds the findings to `out`.
+pub fn look(
+    settings: &Settings,
+    input: &Input,
+    dir: &Path,
+    targets: &[Target],
+    out: &mut Vec<Finding>,
+) {
+    if let Some(file) = settings.find("config-file").filter(|file| !file.is_key()) {
+        let what = format!("{} names the file {}, which was not checked", file.place(), file.value);
+        let finding = Finding::new("other-file", what, "give that file as --config-file");
+        let effect = "takes all settings from that file";
+        out.push(finding.on(targets, |_| Some((Severity::Warning, effect))));
+    } else if settings.is_given && matches!(input, Input::Member { .. }) {
+        // Lossy: the path only serves to compare and to advise.
+        let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
+        out.push(data_dir(settings, &dir, targets));
+    }
+}
+
+fn data_dir(settings: &Settings, dir: &Path, targets: &[Target]) -> Finding {
+    let action = format!("set --data-dir or ETCD_DATA_DIR to {}", dir.display());
+    let Some(setting) = settings.find("data-dir") else {
+        let finding = Finding::new("data-dir", "the settings name no data directory", action);
+        return finding.on(targets, |target| without_setting(settings, dir, target));
+    };
+    let what = format!("{} has the value {}", setting.place(), setting.value);
+    let effect = if setting.value.contains(['$', '%']) {
+        Some((Severity::Note, "starts empty if the value does not expand to this directory"))
+    } else {
+        let text = "starts empty or with other data, unless that path leads to this data";
+        (!is_same(&setting.value, dir)).then_some((Severity::Warning, text))
+    };
+    Finding::new("data-dir", what, action).on(targets, |_| effect)
+}
+
+/// Returns the effect of settings without a data directory, unless the default is `dir`.
+fn without_setting(settings: &Settings, dir: &Path, target: Target) -> Option<(Severity, String)> {
+    let has = |form| settings.list.iter().any(|setting| setting.form == form);
+    let own_default = format!("{}.etcd", settings.get("name").unwrap_or("default"));
+    let (severity, default, origin) = if settings.list.iter().any(|setting| setting.is_key()) {
+        (Severity::Warning, own_default.as_str(), "the default")
+    } else if has(Form::Flag) {
+        // The same command line gives etch and etcd the same directory, wherever it is set.
+        (Severity::Note, own_default.as_str(), "the default, unless a variable sets another")
+    } else if target == Target::Etch {
+        (Severity::Warning, "/var/lib/etcd", "the default of its service")
+    } else {
+        (Severity::Warning, "/var/lib/etcd/default", "the default of Debian's service")
+    };
+    (!is_same(default, dir)).then(|| (severity, format!("starts empty in {default}, {origin}")))
+}
+
+/// Returns whether `path` names the canonical directory `dir`. The server's working directory is
+/// unknown, so a relative path counts if `dir` ends with it.
+fn is_same(path: &str, dir: &Path) -> bool {
+    let path = Path::new(path);
+    // Lossy: a path that cannot be resolved is reported as another directory.
+    dir.ends_with(path.strip_prefix(".").unwrap_or(path))
+        || fs::canonicalize(path).is_ok_and(|real| real == dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_lead_to_another_directory_are_reported() {
+        use Severity::{Note, Warning};
+        use Target::{Etcd, Etch};
+        for (text, dir, target, severity) in [
+            ("ETCD_NAME=m1", "/var/lib/etcd", Etcd(5), Some(Warning)),
+            ("# only comments", "/var/lib/etcd", Etcd(5), Some(Warning)),
+            ("ETCD_NAME=m1", "/var/lib/etcd", Etch, None),
+            ("ETCD_NAME=m1", "/var/lib/etcd/default", Etcd(5), None),
+            ("ETCD_NAME=m1", "/var/lib/etcd/default", Etch, Some(Warning)),
+            ("ETCD_DATA_DIR=/srv/a/", "/srv/a", Etcd(5), None),
+            ("ETCD_DATA_DIR=/a", "/srv/a", Etcd(5), Some(Warning)),
+            ("ETCD_DATA_DIR=./a", "/srv/a", Etcd(5), None),
+            ("etcd --data-dir ${DIR}", "/srv/a", Etcd(5), Some(Note)),
+            ("etcd --name m1", "/srv/a", Etcd(5), Some(Note)),
+            ("name: m1", "/srv/a", Etcd(5), Some(Warning)),
+            ("name: m1", "/srv/m1.etcd", Etcd(5), None),
+        ] {
+            let settings = Settings::parse(text.as_bytes()).unwrap();
+            let finding = data_dir(&settings, Path::new(dir), &[target]);
+            assert_eq!(finding.severity(), severity, "{text}, {dir}, {target}");
+        }
+    }
+}
