@@ -43,6 +43,9 @@ pub enum ProbeError {
     /// The request has failed. The message names the endpoint.
     #[error("{0}")]
     Failed(String),
+    /// The endpoint belongs to another cluster. The message names the endpoint.
+    #[error("{0}")]
+    OtherCluster(String),
     /// Another member answers at the member's client URL.
     #[error("{url}: member {id:x} answers there")]
     OtherMember { url: String, id: u64 },
@@ -54,7 +57,8 @@ pub enum ProbeError {
 /// Runs the `member status` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
-    let all = parts.runtime.block_on(probe_all(&parts)).map_err(Attempt::give_up)?;
+    let (all, strangers) =
+        parts.runtime.block_on(probe_cluster(&parts)).map_err(Attempt::give_up)?;
     parts.display.member_status(&rows(&all))?;
     let problem = |ProbedMember { member, answer }: &ProbedMember| match answer {
         Ok(ReportedStatus { status, .. }) if status.errors.is_empty() => None,
@@ -63,7 +67,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         }
         Err(why) => Some(format!("{}: {why}", label(member))),
     };
-    let problems: Vec<String> = all.iter().filter_map(problem).collect();
+    let problems: Vec<String> = all.iter().filter_map(problem).chain(strangers).collect();
     if problems.is_empty() { Ok(()) } else { Err(Failure::new(exit::ERROR, problems.join("; "))) }
 }
 
@@ -86,10 +90,23 @@ pub fn with_client_urls(list: etch_client::pb::MemberListResponse) -> Result<Vec
 /// user has given are tried first, since advertised URLs are often not reachable from this machine, or say
 /// `localhost`.
 pub async fn probe_all(parts: &Parts) -> Result<Vec<ProbedMember>, Attempt> {
+    Ok(probe_cluster(parts).await?.0)
+}
+
+/// Like [`probe_all`], but also returns a message for each given endpoint that is not in the member
+/// list and belongs to another cluster. A member that has created a cluster of its own lists only itself.
+async fn probe_cluster(parts: &Parts) -> Result<(Vec<ProbedMember>, Vec<String>), Attempt> {
     let client = Attempt::login(parts.probing_client()).await?.with_timeout(parts.limit);
     let mut members = with_client_urls(Attempt::call(client.member_list_serializable()).await?)?;
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let mut probes = join_all(parts.endpoints().iter().map(|url| probe(&client, url))).await;
+    let is_listed =
+        |asked: &str| members.iter().flat_map(|m| &m.client_ur_ls).any(|url| is_same(asked, url));
+    let stranger = |(url, answer): &Probe<'_>| match answer {
+        Err(ProbeError::OtherCluster(why)) if !is_listed(url) => Some(why.clone()),
+        _ => None,
+    };
+    let strangers = probes.iter().filter_map(stranger).collect();
     let missing = members.iter().filter(|member| answer_of(member, &probes).is_err());
     let urls = missing.flat_map(|member| &member.client_ur_ls);
     let urls = urls.filter(|url| !probes.iter().any(|(asked, _)| is_same(asked, url)));
@@ -99,7 +116,7 @@ pub async fn probe_all(parts: &Parts) -> Result<Vec<ProbedMember>, Attempt> {
         member: member.clone(),
         answer: answer_of(member, &probes),
     };
-    Ok(members.iter().map(probed).collect())
+    Ok((members.iter().map(probed).collect(), strangers))
 }
 
 /// An endpoint, and its answer or error.
@@ -113,6 +130,9 @@ pub async fn probe<'u>(client: &Client, url: &'u str) -> Probe<'u> {
     };
     let status = match asked {
         Ok(status) => status,
+        Err(error @ Error::ClusterMismatch { .. }) => {
+            return (url, Err(ProbeError::OtherCluster(fail::at(url, &error))));
+        }
         Err(error) => return (url, Err(ProbeError::Failed(fail::at(url, &error)))),
     };
     // etch and etcd both report an etcd version, but only etch implements `Top`. Any refusal other
