@@ -220,7 +220,7 @@ type shells interface {
 
 var (
 	shownError   = regexp.MustCompile(`(?m)^Error: `)
-	shownFinding = regexp.MustCompile(`(?m)^error: `)
+	shownFinding = regexp.MustCompile(`(?m)^(error|warning): [a-z-]+: `)
 )
 
 // allowsStatus wants a command to fail exactly if its page shows an error.
@@ -229,7 +229,7 @@ func (c pageCommand) allowsStatus(failed bool) bool {
 		// A pipeline has the status of its last command.
 		return failed || strings.Contains(c.text, " | ")
 	}
-	// `doctor` may have repaired its finding, and curl ends a watch with a timeout.
+	// `doctor` fails for a finding unless it has repaired the finding, and curl ends a watch with a timeout.
 	return !failed || shownFinding.MatchString(c.shown) || strings.Contains(c.text, "--max-time")
 }
 

@@ -40,7 +40,6 @@ var manual = []walk{
 		"docs/operators/tls-and-auth.md",
 	}},
 	{parts: []string{"docs/operators/cluster-changes.md"}},
-	{parts: []string{"docs/reference/doctor.md"}},
 	{parts: []string{"docs/operators/etchctl.md"}},
 	{parts: []string{"docs/operators/export.md"}},
 	{parts: []string{"docs/developers/connecting.md#connect-to-a-local-server"}},
@@ -63,13 +62,13 @@ var manual = []walk{
 	onCluster("docs/operators/clusters-by-hand.md#recover-from-a-lost-quorum"),
 	onCluster("docs/operators/maintenance.md#compaction", "docs/operators/maintenance.md#disk-space", "docs/operators/troubleshooting.md"),
 	onCluster("docs/operators/maintenance.md#remove-a-leaked-secret"),
-	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/replace-etcd.md#move-to-etch", "docs/operators/replace-etcd.md#go-back-to-etcd"}},
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/observer.md"}},
 }
 
 func TestManual(t *testing.T) {
 	t.Parallel()
 	t.Run("single server", checkSingleServers)
+	t.Run("there and back", checkMovesThereAndBack)
 	for _, w := range manual {
 		t.Run(w.name(), func(t *testing.T) {
 			t.Parallel()
@@ -97,7 +96,7 @@ func TestManualIsWhole(t *testing.T) {
 	if len(pages) < 20 {
 		t.Fatalf("only %d pages", len(pages))
 	}
-	parts := slices.Concat(clusterSetup, bootedManual, secureConnection.parts, []string{restoreSingleServer})
+	parts := slices.Concat(clusterSetup, bootedManual, moveSections, secureConnection.parts, []string{restoreSingleServer})
 	for _, w := range manual {
 		parts = append(parts, w.parts...)
 	}
