@@ -3,6 +3,7 @@ package interop
 // Commands and settings that would take a replica for a member.
 
 import (
+	"os"
 	"os/exec"
 	"strings"
 	"syscall"
@@ -28,4 +29,18 @@ func TestReplicaIsNotTakenForAMember(t *testing.T) {
 	refused("is the directory of a replica", "--data-dir="+r.Dir)
 	refused("failed to verify flags", "--config-file="+file(t, t.TempDir(), "list.yaml", "replica-of: ["+c.peers[0]+"]"))
 	refused("no effect beside a configuration file", "--replica-of="+c.peers[0], "--config-file="+file(t, t.TempDir(), "other.yaml", "name: r"))
+}
+
+// TestFirstStartBesideUnreadableReplica: etcd does not care about a foreign directory of that name.
+func TestFirstStartBesideUnreadableReplica(t *testing.T) {
+	t.Parallel()
+	s := newServer(t, "etch")
+	fine(t, os.MkdirAll(s.Dir, 0o700))
+	fine(t, os.Mkdir(s.Dir+"/replica", 0))
+	if os.Geteuid() == 0 {
+		// With these capabilities, root may enter any directory.
+		s.Wrapper = []string{"setpriv", "--bounding-set=-dac_override,-dac_read_search"}
+	}
+	s.Start(t)
+	answer(t, connect(t, s), "KV/Put", put("a", "1"))
 }
