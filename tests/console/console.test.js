@@ -129,6 +129,13 @@ test('a banner shows commands as code', async () => {
   await done();
 });
 
+test('a banner shows a refusal of several paragraphs as one', async () => {
+  const { page, done } = await visit(open, '#/users');
+  await page.route('**/api/cluster', (route) => route.fulfill({ status: 503, body: 'Not available.\n\nThe reason.' }));
+  await page.locator('#health .emergency').getByText('Not available. The reason.').waitFor();
+  await done();
+});
+
 test('hidden characters in names are escaped', async () => {
   open.ctl('user', 'add', 'ann\u202e:a');
   open.ctl('role', 'add', 'shop\u202e');

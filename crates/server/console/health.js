@@ -57,7 +57,9 @@ export async function pollHealth(signal) {
       healthLine.dispatchEvent(new Event('cluster'));
     } catch (error) {
       if (error instanceof Refused) {
-        error.needsLogin || draw([{ ...OLD, isEmergency: true, advice: visible(error.message) }]);
+        // A member that does not serve answers with several paragraphs.
+        const advice = visible(error.message.replace(/\n+/g, ' '));
+        error.needsLogin || draw([{ ...OLD, isEmergency: true, advice }]);
       } else if (!signal.aborted) {
         draw([SILENT]);
       }
