@@ -6,6 +6,9 @@ use std::sync::OnceLock;
 use crate::gates::GATES;
 use crate::{Config, ETCD_VERSION, table};
 
+/// The width of the help text, in columns.
+const WIDTH: usize = 100;
+
 /// How to call the program. Printed on its own after an invalid flag.
 pub(super) const USAGE: &str = "Usage:
 
@@ -22,12 +25,13 @@ pub(super) const USAGE: &str = "Usage:
   etch --check-config     check the given flags, the ETCD_* variables and the files that they name,
                           without starting a server
   etch --check-config --env-file F
-                          also check the variables in F, such as /etc/default/etcd, as systemd reads them
+                          also check the variables in F, such as /etc/default/etcd, as systemd
+                          reads them
   etch --config-file F    read the settings from the YAML or JSON file F, and not from other flags
                           and variables
 
-Each subcommand has its own --help. Each flag of the server also has a variable: for example, you can
-set ETCD_DATA_DIR instead of --data-dir.
+Each subcommand has its own --help. Each flag of the server also has a variable: for example, you
+can set ETCD_DATA_DIR instead of --data-dir.
 ";
 
 /// Returns the output of `--help`: the subcommands, and then every flag with its default, by group.
@@ -41,7 +45,8 @@ pub(super) fn text() -> String {
                 "data-dir" => "${name}.etcd".to_owned(),
                 _ => flag.show(&mut defaults),
             };
-            let _ = writeln!(out, "  --{} '{default}'\n    {}", flag.name, flag.help);
+            let _ = writeln!(out, "  --{} '{default}'", flag.name);
+            push_wrapped(&mut out, flag.help);
             if !flag.has_effect {
                 out.push_str("    No effect in etch; accepted for compatibility.\n");
             }
@@ -58,6 +63,25 @@ pub(super) fn text() -> String {
     }
     out.push_str("\nWarning: the unsafe flags can lose or corrupt data.\n");
     out
+}
+
+/// Appends a flag's description as indented lines of at most [`WIDTH`] columns.
+fn push_wrapped(out: &mut String, description: &str) {
+    const INDENT: &str = "   ";
+    let mut line = INDENT.to_owned();
+    let mut rest = description;
+    while !rest.is_empty() {
+        // No line may begin with a flag, because scripts take such lines for the list of flags.
+        let mut spaces = rest.match_indices(' ').map(|(at, _)| at);
+        let end = spaces.find(|at| !rest[at + 1..].starts_with('-')).unwrap_or(rest.len());
+        if line.len() + 1 + end > WIDTH && line != INDENT {
+            let _ = writeln!(out, "{line}");
+            line.truncate(INDENT.len());
+        }
+        let _ = write!(line, " {}", &rest[..end]);
+        rest = rest.get(end + 1..).unwrap_or_default();
+    }
+    let _ = writeln!(out, "{line}");
 }
 
 /// Returns the output of `--version`. It has etcd's lines, for scripts that parse them, and etch's own
@@ -106,6 +130,18 @@ pub(super) fn go_arch() -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_help_is_wrapped_and_loses_no_word() {
+        let text = text();
+        // A flag stays on one line with its default.
+        let is_wide = |line: &&str| line.len() > WIDTH && !line.starts_with("  --");
+        assert_eq!(text.lines().find(is_wide), None);
+        let joined = text.replace("\n    ", " ");
+        for flag in table::GROUPS.iter().flat_map(|(_, flags)| *flags) {
+            assert!(joined.contains(flag.help), "--{}", flag.name);
+        }
+    }
 
     #[test]
     fn the_version_for_installers_comes_before_the_last_line() {
