@@ -181,14 +181,22 @@ pub(crate) fn unknown_command(
         format!("unknown command {} for {}", etch_gotext::quote(word), etch_gotext::quote(path));
     // etcd's tools do not suggest `del` for `delete`.
     let is_short_for_word = |name: &str| program.has_own_name() && word.starts_with(name);
-    let near: Vec<&str> = command
+    let mut near: Vec<String> = command
         .children
         .iter()
         .filter(|c| {
             c.is_listed() && (suggest::is_near(word, c.name()) || is_short_for_word(c.name()))
         })
-        .map(|c| c.name())
+        .map(|c| c.name().to_owned())
         .collect();
+    if program.has_own_name() {
+        // The word can be a subcommand whose group is missing, as `status` for `endpoint status`.
+        let has_word = |group: &&Command| {
+            group.is_listed() && group.children.iter().any(|c| c.is_listed() && c.name() == word)
+        };
+        let groups = command.children.iter().filter(has_word);
+        near.extend(groups.map(|group| format!("{} {word}", group.name())));
+    }
     if !near.is_empty() {
         text.push_str("\n\nDid you mean this?\n");
         near.iter().for_each(|name| text.push_str(&format!("\t{name}\n")));

@@ -112,6 +112,8 @@ fn an_unknown_subcommand_fails_except_under_the_name_of_etcds_tool() {
     let as_etcdctl = |line| call_of(Program { name: "etcdctl", ..program() }, line);
     assert_eq!(as_etcdctl("lease grand 5"), as_etcdctl("lease"));
     assert!(!as_etcdctl("getting").2.contains("Did you mean"));
+    assert!(call("grant").2.contains("Did you mean this?\n\tlease grant\n"));
+    assert!(!as_etcdctl("grant").2.contains("lease grant"));
     assert!(call("getting").2.contains("Did you mean this?\n\tget\n"));
 }
 
