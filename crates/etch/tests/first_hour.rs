@@ -302,6 +302,23 @@ fn wait_for_writes(dir: &Dir, get: &str) {
     }
 }
 
+/// Waits until the demo has a lease, and its first member has a watcher.
+fn wait_for_lease_and_watcher(dir: &Dir, get: &str) {
+    let leases = get.replace("get --prefix shop/", "lease list");
+    let first = get.split([' ', ',']).find(|word| word.starts_with("127.")).unwrap();
+    let has_watcher = || {
+        let mut stream = TcpStream::connect(first).unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        let page = std::io::read_to_string(stream).unwrap();
+        page.contains("\netcd_debugging_mvcc_watcher_total 1\n")
+    };
+    let has_lease = || dir.command(&leases).output().unwrap().stdout.starts_with(b"found 1 leases");
+    let deadline = Instant::now() + PATIENCE;
+    while !(has_lease() && has_watcher()) {
+        assert!(Instant::now() < deadline, "the demo has no lease, or no watcher");
+    }
+}
+
 #[test]
 fn the_demo_repairs_its_members_and_leaves_nothing() {
     let dir = Dir::new();
@@ -318,6 +335,7 @@ fn the_demo_repairs_its_members_and_leaves_nothing() {
     let founders = String::from_utf8(dir.command(&list).output().unwrap().stdout).unwrap();
     assert_eq!(founders.lines().count(), 3);
     wait_for_writes(&dir, &get);
+    wait_for_lease_and_watcher(&dir, &get);
     demo.enter("damage m2");
     while demo
         .wait_for(|line| line.contains("database file") && !line.starts_with(' '))

@@ -1,6 +1,7 @@
 //! `etch demo`: three members in a temporary directory, and commands that break them. The members
 //! repair themselves like any member with `--auto-join`.
 
+mod clients;
 mod commands;
 mod member;
 mod writer;
@@ -20,6 +21,7 @@ use etch_cli::{Args, Command, Program};
 use signal_hook::consts::signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use tempfile::TempDir;
 
+use self::clients::Clients;
 use self::commands::hint;
 pub use self::member::end_with_parent;
 use self::member::{BALANCE, Member, Process, url};
@@ -196,6 +198,7 @@ impl Demo {
         thread::spawn(move || read_lines(&of_reader));
         let mut last_hint = None;
         let mut writer = Writer::new();
+        let mut clients = Clients::new();
         while !is_ending() {
             for member in &mut self.members {
                 let ended = member.check_alive().err().map(|why| why.to_string());
@@ -211,8 +214,10 @@ impl Demo {
             let line = lines.recv_timeout(POLL_INTERVAL).unwrap_or_default();
             let answer = match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] => {
-                    // The demo is still useful if it cannot start a put.
-                    let _ = writer.poll(&self.members, self.user_flag());
+                    // The demo is still useful if it cannot start its clients.
+                    let user_flag = self.user_flag();
+                    let _ = clients.poll(&self.members, &self.endpoints(), user_flag.as_deref());
+                    let _ = writer.poll(&self.members, user_flag);
                     continue;
                 }
                 ["quit" | "exit"] => break,
