@@ -117,6 +117,9 @@ func TestDoctorWaitsForVersionChange(t *testing.T) {
 	}
 
 	c.start(t)
+	// The advice allows a minute for this. A repaired leader raises the version again.
+	c.lead(t, 0)
+	c.awaitLatest(t)
 	putAll(t, c.client(t), "between=the repairs")
 	c.agree(t)
 	for _, s := range c.members {

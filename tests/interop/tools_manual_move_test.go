@@ -128,6 +128,8 @@ type journey struct {
 	release, dataDir string
 	// The members that run etch.
 	moved map[string]bool
+	// What `doctor` prints for a member that can switch back.
+	verdict string
 
 	stopWriter   func()
 	mu           sync.Mutex
@@ -135,7 +137,7 @@ type journey struct {
 }
 
 func newJourney(t *testing.T, release, dataDir string) *journey {
-	j := &journey{t: t, site: newSite(t), dataDir: dataDir, moved: map[string]bool{}}
+	j := &journey{t: t, site: newSite(t), dataDir: dataDir, moved: map[string]bool{}, verdict: "no problem found"}
 	j.install(release)
 	return j
 }
@@ -236,12 +238,14 @@ func (j *journey) lower(to, from string) {
 	// A cluster takes a downgrade only when the previous downgrade has ended.
 	j.run(preparation(workstation, "until etchctl downgrade validate "+to+"; do sleep 0.2; done"))
 	j.run(j.commands(lowerVersion, "3.6", to, "3.7", from))
+	j.verdict = fmt.Sprintf("\nnote: downgrade: a downgrade to %s.0 is under way\netcd %[1]s: keeps the cluster at the lower version\n"+
+		"What to do: complete the downgrade, or run `downgrade cancel` once the cluster runs", to)
 }
 
 func (j *journey) switchBack(members ...string) {
 	j.t.Helper()
 	for _, member := range members {
-		commands := j.commands(switchOneMember, "target 3.7", "target "+j.release, "etcd 3.7", "etcd "+j.release)
+		commands := j.commands(switchOneMember, "target 3.7", "target "+j.release, "etcd 3.7", "etcd "+j.release, "no problem found", j.verdict)
 		j.followOn(member, "etcd", commands)
 		j.moved[member] = false
 	}

@@ -65,6 +65,7 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
         }
     }
     missing(settings, &etcds, out);
+    out.extend(compaction_without_mode(settings, &etcds));
 }
 
 fn loss(flag: &str) -> Option<&'static str> {
@@ -163,6 +164,24 @@ fn missing(settings: &Settings, etcds: &[Target], out: &mut Vec<Finding>) {
             report(urls, &format!("--{prefix}cert-file"));
         }
     }
+}
+
+/// In a configuration file of etcd 3.5, the compaction mode has no default.
+fn compaction_without_mode(settings: &Settings, etcds: &[Target]) -> Option<Finding> {
+    let retention = settings.find("auto-compaction-retention")?;
+    if !retention.is_key()
+        || retention.value == "0"
+        || settings.get("auto-compaction-mode").is_some()
+    {
+        return None;
+    }
+    let effect = match scalar::integer(&retention.value) {
+        Some(_) => (Warning, "does not compact"),
+        None => (Error, "does not start: unsupported compaction mode"),
+    };
+    let what = format!("{} is set, but not auto-compaction-mode", retention.place());
+    let finding = Finding::new("missing-flag", what, "add `auto-compaction-mode: periodic`");
+    Some(finding.on(etcds, |target| (target == Target::Etcd(5)).then_some(effect)))
 }
 
 #[cfg(test)]

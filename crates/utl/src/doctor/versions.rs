@@ -63,7 +63,7 @@ fn pending_change(data: &Data, log: &Log, targets: &[Target]) -> Option<Finding>
         data.applied
     );
     let action = "start all members with the release that they ran last, including the repaired members. Wait until all \
-     are healthy, stop them, and repair each member again";
+     have been healthy for a minute, so that the version settles. Then stop them, and repair each member again";
     Some(Finding::new(PENDING, what, action).on(targets, |target| {
         let effect = "can stop when it applies the entry";
         (newest.cluster() > target.version()).then_some((Severity::Error, effect))
