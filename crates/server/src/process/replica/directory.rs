@@ -38,7 +38,7 @@ const SECTOR_BYTES: u64 = 512;
 /// empty cluster.
 pub fn check_unused(data_dir: &Path) -> anyhow::Result<()> {
     let path = data_dir.join("replica");
-    // A replica of this user could not have used a directory that the user may not enter.
+    // Lossy: a replica of this user cannot have used a directory that the user may not enter.
     let is_foreign =
         path.join(LOCK).try_exists().is_err_and(|e| e.kind() == io::ErrorKind::PermissionDenied);
     if !has(data_dir, "member")? && !is_foreign && has(&path, LOCK)? {
