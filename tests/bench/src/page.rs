@@ -22,7 +22,6 @@ const LINES: &[(&str, Measure, &str)] = &[
     ("steady-5000", P99, "5,000 puts a second: 99th percentile"),
     ("steady-bursts", P50, "Steady puts beside bursts: median latency"),
     ("steady-lock", P50, "Hand-over of a lock: median latency"),
-    ("steady-1000-10ms", P50, "1,000 puts a second, members 10 ms apart: median"),
     ("cluster-put", Rate, "Highest rate of puts, from etch's load generator"),
     ("cluster-put-official", Rate, "Highest rate of puts, from etcd's benchmark tool"),
     ("cluster-get", Rate, "Highest rate of gets, from etch's load generator"),
