@@ -40,7 +40,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
         Event::Stoppable(lifecycle) => stop_on_signal(lifecycle, &signal_log),
         Event::Stopping => drop(notify::stopping()),
     };
-    let lifecycle = match internal::start(&config, &log, Deployment::General, on_event) {
+    let lifecycle = match internal::start(&config, &log, Deployment::General, Box::new(on_event)) {
         // The threads are never joined: the process must not wait for a background job, or for a
         // disk that hangs.
         Ok((threads, _)) => Arc::clone(&mem::ManuallyDrop::new(threads).0),

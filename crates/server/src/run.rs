@@ -66,6 +66,10 @@ pub enum Event<'a> {
     Stopping,
 }
 
+/// The callback for [`Event`]s. It is boxed because a generic parameter would make each caller of
+/// [`start`] compile the server's start again.
+pub type OnEvent = Box<dyn FnMut(Event<'_>) + Send>;
+
 /// The kind of cluster that a server belongs to.
 #[derive(Clone, Copy)]
 pub enum Deployment {
@@ -93,7 +97,7 @@ pub fn start(
     config: &Config,
     log: &Logger,
     deployment: Deployment,
-    on_event: impl FnMut(Event<'_>) + Send + 'static,
+    on_event: OnEvent,
 ) -> Result<(Threads, Vec<String>), StartError> {
     let startup = Startup::new(config, memory_shares(config), log)?;
     let listeners = bind::bind(config, log)?;
@@ -115,7 +119,7 @@ pub fn serve(
     listeners: Vec<Arc<Listener>>,
     join: Option<Arc<JoinState>>,
     deployment: Deployment,
-    on_event: impl FnMut(Event<'_>) + Send + 'static,
+    on_event: OnEvent,
 ) -> anyhow::Result<Threads> {
     // Dropping `threads` joins the threads. Declare it first, so that on an error it is dropped
     // after every value that keeps a thread running.
@@ -305,12 +309,7 @@ impl Supervisor {
         }
     }
 
-    fn run(
-        self,
-        served: &[ServedPort],
-        open_ports: Sender<()>,
-        mut on_event: impl FnMut(Event<'_>),
-    ) {
+    fn run(self, served: &[ServedPort], open_ports: Sender<()>, mut on_event: OnEvent) {
         let member = Arc::clone(&self.shared.member);
         let lifecycle = &member.lifecycle;
         let log = &member.log;

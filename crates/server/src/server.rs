@@ -12,7 +12,7 @@ use etch_os::logging::{Callback, Level, Logger};
 
 use crate::features::check_features;
 use crate::process::{auto_join, host, replica};
-use crate::run::{self, Deployment, Event, Threads};
+use crate::run::{self, Deployment, OnEvent, Threads};
 
 /// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a quorum, and must not
 /// be called from within a runtime.
@@ -20,7 +20,7 @@ pub fn start(
     config: &Config,
     log: &Logger,
     deployment: Deployment,
-    on_event: impl FnMut(Event<'_>) + Send + 'static,
+    on_event: OnEvent,
 ) -> Result<(Threads, Vec<String>), Cause> {
     crate::ports::accept::check_threads(config.threads)?;
     if config.mode().is_member() {
@@ -132,7 +132,8 @@ impl Builder {
         let builder =
             thread::Builder::new().name("start".into()).stack_size(etch_state::txn::STACK);
         let start_log = log.clone();
-        let starting = builder.spawn(move || start(&config, &start_log, deployment, |_| {}));
+        let starting =
+            builder.spawn(move || start(&config, &start_log, deployment, Box::new(|_| {})));
         let starting =
             starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
         let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));

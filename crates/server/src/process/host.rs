@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use crate::ports::accept::Listener;
 use crate::ports::{bind, early, thread, waiting};
 use crate::process::join_state::{JoinState, MemberPorts, Requests};
-use crate::run::{self, Deployment, Event, Threads};
+use crate::run::{self, Deployment, Event, OnEvent, Threads};
 
 /// How often a stop checks whether the last request has let go of the database.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -80,7 +80,7 @@ impl Host {
                 listeners,
                 Some(Arc::clone(&join)),
                 deployment,
-                |_| {},
+                Box::new(|_| {}),
             )?;
             Ok::<_, StartError>((member, threads))
         });
@@ -174,7 +174,7 @@ pub fn start<R: Role>(
     config: &Config,
     log: &Logger,
     deployment: Deployment,
-    mut on_event: impl FnMut(Event<'_>) + Send + 'static,
+    mut on_event: OnEvent,
 ) -> Result<(Threads, Vec<String>), StartError> {
     let listeners = bind::bind(config, log)?;
     let config = &bind::with_bound_ports(config, &listeners);
@@ -209,7 +209,7 @@ async fn live(
     role: &impl Role,
     listeners: Vec<Arc<Listener>>,
     lifecycle: &Lifecycle,
-    mut on_event: impl FnMut(Event<'_>),
+    mut on_event: OnEvent,
 ) {
     let host = role.host();
     let join = &role.host().join;
