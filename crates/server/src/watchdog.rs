@@ -2,7 +2,7 @@
 //!
 //! The status page is served by the peers thread, so its answer says nothing about clients. Each
 //! network thread and each acceptor of a client port therefore reports its progress here. Probing
-//! the port instead would reach only one thread, and would count as a load balancer's health check.
+//! the port instead would reach only one thread.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
