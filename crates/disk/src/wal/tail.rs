@@ -29,10 +29,17 @@ pub struct Tail {
     /// The index of the next entry to return, which is the first of `pending`.
     next: u64,
     pending: VecDeque<Entry>,
-    /// The number and total size of the leading entries in `pending` that are known to be
-    /// committed.
-    settled: (usize, usize),
+    /// The leading entries of `pending` that are known to be committed, so
+    /// `settled.count <= pending.len()`.
+    settled: Settled,
     cursor: Option<Cursor>,
+}
+
+/// A number of entries, and their total size.
+#[derive(Default)]
+struct Settled {
+    count: usize,
+    bytes: usize,
 }
 
 /// The position of the next record to read.
@@ -61,7 +68,13 @@ enum ScanEnd {
 impl Tail {
     /// A reader that begins at the entry `next`.
     pub fn new(dir: &Path, next: u64) -> Self {
-        Self { dir: dir.into(), next, pending: VecDeque::new(), settled: (0, 0), cursor: None }
+        Self {
+            dir: dir.into(),
+            next,
+            pending: VecDeque::new(),
+            settled: Settled::default(),
+            cursor: None,
+        }
     }
 
     /// Moves to the entry `next`. After a backward seek, the entry's segment is read again from its
@@ -87,15 +100,15 @@ impl Tail {
         last: u64,
         bytes: usize,
     ) -> Result<Vec<Entry>, WalError> {
-        let pause = self.advance(disk, ReadLimits { applied, last, bytes })?;
+        let scan_end = self.advance(disk, ReadLimits { applied, last, bytes })?;
         let mut entries = Vec::new();
         let mut size = 0;
-        while self.settled.0 > 0 && self.next <= last && size < bytes {
+        while self.settled.count > 0 && self.next <= last && size < bytes {
             let entry = self.pop().expect("settled entries are pending");
             size += size_of(&entry);
             entries.push(entry);
         }
-        if pause == ScanEnd::Gap && entries.is_empty() {
+        if scan_end == ScanEnd::Gap && entries.is_empty() {
             return Err(WalError::NotFound { dir: self.dir.clone(), index: self.next });
         }
         Ok(entries)
@@ -104,8 +117,9 @@ impl Tail {
     fn pop(&mut self) -> Option<Entry> {
         let entry = self.pending.pop_front()?;
         self.next += 1;
-        if let (count @ 1.., bytes) = self.settled {
-            self.settled = (count - 1, bytes - size_of(&entry));
+        if self.settled.count > 0 {
+            self.settled.count -= 1;
+            self.settled.bytes -= size_of(&entry);
         }
         Some(entry)
     }
@@ -127,26 +141,26 @@ impl Tail {
             }
             (_, None) => return Ok(ScanEnd::Gap),
         };
-        let pause = loop {
+        let scan_end = loop {
             let path = cursor.segment.path.clone();
-            let pause = match disk.open(&path, Open::Read) {
+            let scan_end = match disk.open(&path, Open::Read) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ScanEnd::Gap),
                 file => file.and_then(|file| self.scan(file.as_ref(), &mut cursor, wanted)),
             };
             let successor = all.iter().find(|segment| segment.seq == cursor.segment.seq + 1);
-            match (pause.map_err(in_file(path))?, successor) {
+            match (scan_end.map_err(in_file(path))?, successor) {
                 // A segment's first record repeats the running checksum. If it does not match, the
                 // previous segment is truncated or damaged.
                 (ScanEnd::NoRecord, _) if cursor.offset == 0 => break ScanEnd::Gap,
                 (ScanEnd::NoRecord, Some(next)) => {
                     (cursor.segment, cursor.offset) = (next.clone(), 0)
                 }
-                (pause, _) => break pause,
+                (scan_end, _) => break scan_end,
             }
         };
         // After a gap, the cursor's checksum may not fit the segment in which the caller continues.
-        self.cursor = (pause != ScanEnd::Gap).then_some(cursor);
-        Ok(pause)
+        self.cursor = (scan_end != ScanEnd::Gap).then_some(cursor);
+        Ok(scan_end)
     }
 
     fn scan(
@@ -179,7 +193,7 @@ impl Tail {
             RecordKind::Entry => {
                 let entry = record::entry(data)?;
                 let before = entry.index().saturating_sub(self.next) as usize;
-                if entry.index() > end || before < self.settled.0 {
+                if entry.index() > end || before < self.settled.count {
                     return None;
                 }
                 self.pending.truncate(before);
@@ -200,7 +214,7 @@ impl Tail {
             RecordKind::Snapshot => {
                 let snapshot = record::snapshot(data)?;
                 if self.term_of(snapshot.index()).is_some_and(|term| term != snapshot.term()) {
-                    self.pending.truncate(self.settled.0);
+                    self.pending.truncate(self.settled.count);
                 }
             }
             RecordKind::Crc | RecordKind::Metadata => {}
@@ -217,7 +231,7 @@ impl Tail {
         if self.term_of(index) == Some(term) {
             self.settle(index);
         }
-        self.next + self.settled.0 as u64 > last || self.settled.1 >= bytes
+        self.next + self.settled.count as u64 > last || self.settled.bytes >= bytes
     }
 
     fn term_of(&self, index: u64) -> Option<u64> {
@@ -226,8 +240,10 @@ impl Tail {
 
     /// Marks the pending entries up to `index` as final.
     fn settle(&mut self, index: u64) {
-        while let Some(entry) = self.pending.get(self.settled.0).filter(|e| e.index() <= index) {
-            self.settled = (self.settled.0 + 1, self.settled.1 + size_of(entry));
+        while let Some(entry) = self.pending.get(self.settled.count).filter(|e| e.index() <= index)
+        {
+            self.settled.count += 1;
+            self.settled.bytes += size_of(entry);
         }
     }
 }
