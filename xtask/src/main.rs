@@ -45,9 +45,9 @@ cargo xtask CHORE
   torture real processes under load, with faults; see `cargo xtask torture --help`
 ";
 
-/// The micro-benchmarks and the loom tests are behind features, so that they are not built by default.
-/// The lint enables the features so that clippy checks them.
-const LINT_FEATURES: &str = "etch-bench/micro,etch-loom/models";
+/// The loom tests are behind a feature, so that they are not built by default. The lint enables the
+/// feature so that clippy checks them.
+const LINT_FEATURES: &str = "etch-loom/models";
 /// The cargo arguments that build all programs and tests, with the same features as `cargo test
 /// --workspace`, so that both share one build.
 const BUILD: &[&str] = &["build", "--quiet", "--workspace", "--all-targets"];

@@ -70,9 +70,7 @@ impl Executable {
     /// The test executable that a line of cargo's JSON output names, if any.
     fn parse(line: &str) -> Option<Self> {
         let artifact: Value = serde_json::from_str(line).ok()?;
-        // A benchmark without the test harness ignores `--list` and filters, and would run in full.
-        let is_bench = artifact["target"]["kind"][0] == "bench";
-        if is_bench || !artifact["profile"]["test"].as_bool()? {
+        if !artifact["profile"]["test"].as_bool()? {
             return None;
         }
         // `URL#name@version`, or `URL#version` if the directory has the package's name.
@@ -145,23 +143,21 @@ mod tests {
 
     #[test]
     fn only_test_executables_are_taken_from_cargos_output() {
-        let package = |id: &str, kind: &str, is_test: bool| {
+        let package = |id: &str, is_test: bool| {
             let artifact = serde_json::json!({
                 "package_id": id,
                 "manifest_path": "/etch/sim/Cargo.toml",
-                "target": { "kind": [kind] },
                 "profile": { "test": is_test },
                 "executable": "/etch/target/sim",
             });
             Executable::parse(&artifact.to_string()).map(|executable| executable.package)
         };
         assert_eq!(
-            package("path+file:///etch/sim#etch-sim@0.1.0", "lib", true).as_deref(),
+            package("path+file:///etch/sim#etch-sim@0.1.0", true).as_deref(),
             Some("etch-sim")
         );
-        assert_eq!(package("path+file:///etch/sim#0.1.0", "lib", true).as_deref(), Some("sim"));
-        assert_eq!(package("path+file:///etch/sim#0.1.0", "bin", false), None);
-        assert_eq!(package("path+file:///etch/sim#0.1.0", "bench", true), None);
+        assert_eq!(package("path+file:///etch/sim#0.1.0", true).as_deref(), Some("sim"));
+        assert_eq!(package("path+file:///etch/sim#0.1.0", false), None);
     }
 
     #[test]

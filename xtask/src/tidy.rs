@@ -127,7 +127,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     // Test-only crates, which no released crate may depend on.
-    ("bench", &["api", "disk", "state"]),
+    ("bench", &["api"]),
     (
         "fuzz",
         &[
