@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 pub use etch_api::{Code, Status};
 
@@ -17,9 +18,11 @@ pub(crate) fn encoded_code(status: &Status) -> &'static str {
     TEXT[status.code as usize]
 }
 
-/// Returns the status message, percent-encoded for `grpc-message`.
+/// Returns the status message, percent-encoded for `grpc-message`. As in Go, printable ASCII other
+/// than `%` stays as it is.
 pub(crate) fn encoded_message(status: &Status) -> Cow<'_, str> {
-    percent_encode(&status.message)
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    utf8_percent_encode(&status.message, ESCAPED).into()
 }
 
 /// Inserts the `grpc-status` and `grpc-message` headers.
@@ -29,34 +32,19 @@ pub(crate) fn write_to(status: &Status, map: &mut HeaderMap) {
     map.insert(GRPC_MESSAGE, message.unwrap_or(HeaderValue::from_static("")));
 }
 
-/// `grpc-message` carries printable ASCII as it is, and every other byte of
-/// the UTF-8 text, and `%` itself, as `%XX`.
-fn percent_encode(text: &str) -> Cow<'_, str> {
-    let plain = |b: u8| (b' '..=b'~').contains(&b) && b != b'%';
-    if text.bytes().all(plain) {
-        return Cow::Borrowed(text);
-    }
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    let mut out = String::with_capacity(text.len() + 16);
-    for b in text.bytes() {
-        if plain(b) {
-            out.push(char::from(b));
-        } else {
-            out.extend(['%', HEX[usize::from(b >> 4)].into(), HEX[usize::from(b & 15)].into()]);
-        }
-    }
-    Cow::Owned(out)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn message_is_percent_encoded_as_go_does() {
-        assert_eq!(percent_encode("etcdserver: key not found"), "etcdserver: key not found");
-        assert_eq!(percent_encode("100%\n"), "100%25%0A");
-        assert_eq!(percent_encode("é"), "%C3%A9");
+        for (text, encoded) in [
+            ("etcdserver: key not found", "etcdserver: key not found"),
+            ("100%\n~\x7f", "100%25%0A~%7F"),
+            ("é", "%C3%A9"),
+        ] {
+            assert_eq!(encoded_message(&Status::internal(text)), encoded);
+        }
     }
 
     #[test]

@@ -5,6 +5,8 @@ use std::io::Write as _;
 use std::rc::Rc;
 use std::time::Duration;
 
+use percent_encoding::percent_decode;
+
 use super::Failed;
 use crate::codec::hpack::decode::{Broken, Decoder, Fields};
 use crate::codec::hpack::encode::string;
@@ -156,7 +158,8 @@ fn end(fields: &[Field]) -> Option<End> {
     };
     let number = |field: &Field| field.value.to_str().ok()?.parse::<u32>().ok();
     if let Some(code) = find("grpc-status") {
-        let text = find("grpc-message").map(|text| unescaped(text.value.as_bytes()));
+        let text = find("grpc-message")
+            .map(|text| percent_decode(text.value.as_bytes()).decode_utf8_lossy().into_owned());
         let code = number(code).map_or(Code::Unknown, Code::from_u32);
         let status = Status::new(code, text.unwrap_or_default());
         return Some(if status.is_ok() { Ok(()) } else { Err(Failed::Refused(status)) });
@@ -192,24 +195,4 @@ fn check_content_type(content_type: &str) -> Result<(), Failed> {
     }
     let why = format!("transport: received unexpected content-type {content_type:?}");
     Err(Failed::Refused(Status::new(Code::Unknown, why)))
-}
-
-/// Percent-decodes a status message.
-fn unescaped(text: &[u8]) -> String {
-    let digit = |at: usize| text.get(at).and_then(|byte| char::from(*byte).to_digit(16));
-    let mut out = Vec::with_capacity(text.len());
-    let mut at = 0;
-    while at < text.len() {
-        match (text[at], digit(at + 1), digit(at + 2)) {
-            (b'%', Some(high), Some(low)) => {
-                out.push((high * 16 + low) as u8);
-                at += 3;
-            }
-            (byte, ..) => {
-                out.push(byte);
-                at += 1;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
