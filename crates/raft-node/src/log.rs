@@ -74,6 +74,7 @@ impl Log {
             self.bytes -= size(&cut);
         }
         for entry in entries {
+            debug_assert_eq!(entry.index, self.last() + 1, "the log would have a gap");
             self.bytes += size(entry);
             self.entries.push_back(entry.clone());
         }
@@ -99,6 +100,7 @@ impl Log {
     pub fn compact(&mut self, index: u64) {
         while self.offset < index {
             let Some(gone) = self.entries.pop_front() else { break };
+            debug_assert_eq!(gone.index, self.offset + 1, "the log has a gap");
             self.bytes -= size(&gone);
             (self.offset, self.offset_term) = (gone.index, gone.term);
         }

@@ -51,7 +51,8 @@ pub(super) struct Output<'w> {
     pub file_len: u64,
     grow: u64,
     buf: &'w mut Vec<u8>,
-    /// The file offset of the start of `buf`. `next` is the offset just past its end.
+    /// The file offset of the start of `buf`. `next` is the offset just past its end, so
+    /// `start + buf.len() == next` unless `buf` is empty.
     start: u64,
     next: u64,
     pub pages: u64,
@@ -84,6 +85,7 @@ impl<'w> Output<'w> {
         let sums = if leaf { items } else { &[] }.iter().map(|item| item.sum);
         let items = items.iter().map(|i| (i.word, i.key, i.value));
         page::write(self.buf, id, leaf, (pages - 1) as u32, items);
+        debug_assert!(self.buf.len() + TRAILER <= begin + pages * self.page_size, "a node is cut");
         self.buf.resize(begin + pages * self.page_size, 0);
         write_trailer(&mut self.buf[begin..], sums)?;
         self.next = at + (pages * self.page_size) as u64;
@@ -101,6 +103,7 @@ impl<'w> Output<'w> {
         if self.buf.is_empty() {
             return Ok(());
         }
+        debug_assert_eq!(self.start + self.buf.len() as u64, self.next);
         self.make_room(self.next)?;
         self.file.write_at(self.buf, self.start)?;
         self.buf.clear();

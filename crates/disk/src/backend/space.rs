@@ -34,14 +34,19 @@ pub(super) struct Space {
     tails: BitSet,
     /// The first pages of the nodes that have no checksums.
     bare: BitSet,
+    /// The number of pages in the file, which is the length of `free` and of `heads`.
     high: u64,
     /// Freed pages that are not yet reusable, oldest first: the ID of the freeing transaction, and
     /// its runs as `(start, length)`.
     waiting: VecDeque<(u64, Vec<(u64, u64)>)>,
+    /// The sum of the lengths in `waiting`.
     waiting_pages: u64,
+    /// The runs that the open transaction has allocated. They all end at or below `high`.
     taken: Vec<(u64, u64)>,
+    /// The runs that the open transaction has freed. Both lists are empty between transactions.
     given: Vec<(u64, u64)>,
     high_before: u64,
+    /// The run from which pages are being allocated. All its pages are in `free`.
     run: (u64, u64),
     min_run: u64,
     /// The page at which the search for a free run resumes, indexed by the base-2 logarithm of the
@@ -115,6 +120,7 @@ impl Space {
     /// transaction ID that has a reader, so pages freed after it cannot be reused yet. `low`
     /// prefers low pages to long runs.
     pub fn begin(&mut self, oldest: u64, expected: u64, low: bool) {
+        debug_assert!(self.taken.is_empty() && self.given.is_empty(), "a transaction is open");
         while let Some((txid, _)) = self.waiting.front()
             && *txid <= oldest
         {
@@ -124,6 +130,8 @@ impl Space {
                 self.waiting_pages -= pages;
             }
         }
+        debug_assert!(!self.waiting.is_empty() || self.waiting_pages == 0);
+        debug_assert_eq!((self.free.len(), self.heads.len()), (self.high, self.high));
         self.high_before = self.high;
         self.run = (0, 0);
         self.from = [0; 64];
@@ -136,6 +144,7 @@ impl Space {
         loop {
             if self.run.1 >= pages {
                 let start = self.run.0;
+                debug_assert!(self.free.next_clear(start) >= start + pages, "a page is in use");
                 self.run = (start + pages, self.run.1 - pages);
                 (start..start + pages).for_each(|page| self.free.clear(page));
                 return self.taken(start, pages);
@@ -210,6 +219,8 @@ impl Space {
 
     /// Commits the transaction's allocations and frees.
     pub fn commit(&mut self, txid: u64) {
+        // `begin` releases the runs in this order, and would release a younger run too early.
+        debug_assert!(self.waiting.back().is_none_or(|(last, _)| *last < txid));
         let given = std::mem::take(&mut self.given);
         for (start, pages) in &given {
             self.heads.clear(*start);
@@ -222,8 +233,12 @@ impl Space {
         if !given.is_empty() {
             self.waiting.push_back((txid, given));
         }
-        self.taken.clear();
         self.high = self.free.tail();
+        debug_assert!(
+            self.taken.iter().all(|(start, pages)| start + pages <= self.high),
+            "a new page lies beyond the end of the file"
+        );
+        self.taken.clear();
         self.free.resize(self.high);
         self.heads.resize(self.high);
         self.tails.resize(self.high);

@@ -122,7 +122,7 @@ pub struct Wal {
     /// The index of the last snapshot recorded since the WAL was opened.
     noted: u64,
     /// The open segments, starting with the one that contains the newest snapshot. Appends
-    /// go to the last segment.
+    /// go to the last segment. The list is never empty, and its sequence numbers are consecutive.
     held: VecDeque<OpenSegment>,
     /// The offset in the last segment at which `buf` will be written.
     offset: u64,
@@ -131,6 +131,7 @@ pub struct Wal {
     first_piece: Option<u64>,
     /// The checksum after the last record in the buffer.
     crc: u32,
+    /// The records that are not written yet. The buffer is empty at each sync.
     buf: Vec<u8>,
     poisoned: bool,
 }
@@ -307,6 +308,7 @@ impl Wal {
             return Ok(removed);
         }
         let first_held = self.held.front().map_or(0, |h| h.name.seq);
+        debug_assert_eq!(first_held + self.held.len() as u64, self.tail_seq() + 1);
         let found = segments(self.disk.as_ref(), &self.dir)?;
         let surplus = found.len().saturating_sub(max);
         for old in found.into_iter().take(surplus).take_while(|s| s.seq < first_held) {
@@ -410,6 +412,7 @@ impl Wal {
     }
 
     fn sync_tail(&mut self) -> Result<(), WalError> {
+        debug_assert!(self.buf.is_empty(), "a sync leaves records unwritten");
         let first_piece = self.first_piece.take().filter(|_| !self.options.keep_cached);
         let OpenSegment { name, file } = self.tail();
         file.sync().map_err(in_file(name.path.clone()))?;

@@ -26,7 +26,7 @@ const READ_BYTES: usize = 64 << 10;
 /// A reader of committed entries.
 pub struct Tail {
     dir: PathBuf,
-    /// The index of the next entry to return, which is the first of `pending`.
+    /// The index of the next entry to return. `pending[i]` has the index `next + i`.
     next: u64,
     pending: VecDeque<Entry>,
     /// The leading entries of `pending` that are known to be committed, so
@@ -116,6 +116,7 @@ impl Tail {
 
     fn pop(&mut self) -> Option<Entry> {
         let entry = self.pending.pop_front()?;
+        debug_assert_eq!(entry.index(), self.next, "the pending entries have a gap");
         self.next += 1;
         if self.settled.count > 0 {
             self.settled.count -= 1;
@@ -219,6 +220,7 @@ impl Tail {
             }
             RecordKind::Crc | RecordKind::Metadata => {}
         }
+        debug_assert!(self.settled.count <= self.pending.len(), "a committed entry was dropped");
         Some(())
     }
 

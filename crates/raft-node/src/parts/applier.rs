@@ -29,9 +29,10 @@ pub(crate) struct FinishedJob {
 pub(crate) struct Applier {
     /// The replicated state. `None` while a running job owns the state.
     state: Option<Box<State>>,
-    /// The job that has finished since the last turn.
+    /// The job that has finished since the last turn. It owns the state, so `state` is `None`.
     done: Option<Done>,
-    /// Committed entries that have not been given to a job yet.
+    /// Committed entries that have not been given to a job yet. Their indexes are consecutive, and
+    /// end at `queued_to`.
     queue: VecDeque<Entry>,
     queued_bytes: usize,
     queued_to: u64,
@@ -104,6 +105,11 @@ impl Applier {
 
     /// Adds the next committed entries to the queue.
     pub fn enqueue(&mut self, entries: Vec<Entry>) {
+        debug_assert!(
+            entries.iter().zip(self.queued_to + 1..).all(|(entry, index)| entry.index == index),
+            "invariant I3: the entries do not follow entry {}",
+            self.queued_to
+        );
         self.queued_to = entries.last().map_or(self.queued_to, |last| last.index);
         self.queued_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         self.queue.extend(entries);
@@ -159,6 +165,7 @@ impl Applier {
     /// Puts the entries that a job did not apply back at the front of the queue.
     pub fn put_back(&mut self, entries: Vec<Entry>) {
         for entry in entries.into_iter().rev() {
+            debug_assert_eq!(entry.index + self.queue.len() as u64, self.queued_to);
             self.queued_bytes += entry.data.len();
             self.queue.push_front(entry);
         }
@@ -166,6 +173,7 @@ impl Applier {
 
     /// Empties the queue: a snapshot at this index has replaced the state, and contains those entries.
     pub fn restart(&mut self, index: u64) {
+        debug_assert!(self.queued_to <= index, "invariant I3: a snapshot drops later entries");
         self.queue.clear();
         self.queued_bytes = 0;
         self.queued_to = index;
@@ -175,6 +183,7 @@ impl Applier {
     /// Lends the state to a job that frees the changes of a finished commit and then does `task`.
     /// Returns `None` if there is nothing to do. No other job may be running.
     pub fn start_job(&mut self, task: Option<Task>) -> Option<Job> {
+        debug_assert!(self.state.is_some(), "the task would be lost: a job is running");
         let committed = self.committed.take();
         if task.is_none() && committed.is_none() {
             return None;
@@ -186,6 +195,7 @@ impl Applier {
 
     /// Keeps the result of the running job for [`Self::finish_job`].
     pub fn job_done(&mut self, done: Done) {
+        debug_assert!(self.state.is_none() && self.done.is_none(), "there are two states");
         self.done = Some(done);
     }
 

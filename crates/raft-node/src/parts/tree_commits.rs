@@ -11,13 +11,14 @@ use crate::tuning::RAFT_SNAPSHOT_BYTES;
 /// Tracks what the B+tree contains, and what the next commit has to do.
 #[derive(Debug, Default)]
 pub(crate) struct TreeCommits {
+    /// The applied index in the B+tree. It never falls, and `snapshot_index` is not above it.
     index: u64,
     is_running: bool,
     /// The time at which the last commit was staged.
     staged_ms: u64,
     /// The number of commits staged since startup.
     started: u64,
-    /// The commit that waits for the WAL.
+    /// The commit that waits for the WAL. It is set only while `is_running` is true.
     staged: Option<Commit>,
     /// The time at which the oldest pending change has waited for `--backend-batch-interval`.
     due_ms: Option<u64>,
@@ -137,6 +138,8 @@ impl TreeCommits {
     /// Holds `commit` until its entries are durable in the WAL, and clears the pending requests
     /// for a commit and for a raft snapshot.
     pub fn stage(&mut self, commit: Commit, now_ms: u64) {
+        debug_assert!(!self.is_running, "the changes of the previous commit could be lost");
+        debug_assert!(self.index <= commit.index, "invariant I2: the B+tree would go back");
         self.is_running = true;
         self.staged_ms = now_ms;
         self.started += 1;
@@ -160,6 +163,7 @@ impl TreeCommits {
 
     /// Records that the running commit has stored the applied index `index`.
     pub fn finish(&mut self, index: u64) {
+        debug_assert!(self.is_running && self.staged.is_none(), "no commit has run");
         self.is_running = false;
         self.index = index;
     }
@@ -176,6 +180,7 @@ impl TreeCommits {
 
     /// Records that the leader's database at `index` has replaced the file.
     pub fn installed(&mut self, index: u64) {
+        debug_assert!(self.index <= index, "invariant I2: the B+tree would go back");
         self.index = index;
         self.snapshot_index = index;
         self.bytes_since_snapshot = 0;

@@ -22,7 +22,8 @@ struct InFlight {
 pub(crate) struct WalWrites {
     /// The number of WAL writes passed to the driver since startup.
     issued: u64,
-    /// The writes that are not durable yet.
+    /// The writes that are not durable yet. Their sequence numbers are consecutive, and end at
+    /// `issued`.
     in_flight: VecDeque<InFlight>,
     /// The last `Ready` that was reported to raft as durable. Raft keeps a record of each later
     /// `Ready`.
@@ -108,6 +109,10 @@ impl WalWrites {
     /// durable. `ready` is the number of raft's `Ready`, or 0 if raft does not wait for the write.
     pub fn issue(&mut self, write: &mut LogWrite, ready: u64) {
         let hard_state = self.unwritten_state.take();
+        debug_assert!(
+            hard_state.as_ref().is_none_or(|state| state.commit >= self.durable_commit),
+            "the WAL would record a lower commit index"
+        );
         self.issued += 1;
         write.sequence = self.issued;
         write.batch.hard_state = hard_state.as_ref().map(convert::hard_state_to_wal);
@@ -117,6 +122,7 @@ impl WalWrites {
     /// Records that the writes up to `sequence` are durable. Returns the highest `Ready` among them,
     /// or `None` if none of them was in flight.
     pub fn complete(&mut self, sequence: u64) -> Option<u64> {
+        debug_assert!(sequence <= self.issued, "invariant I1: a write is durable before it exists");
         let mut ready = None;
         while let Some(write) = self.in_flight.pop_front_if(|write| write.sequence <= sequence) {
             if let Some(state) = write.hard_state {

@@ -74,7 +74,7 @@ pub struct Counts {
 pub struct Lessor {
     config: LessorConfig,
     table: Table,
-    /// Which lease a key is attached to.
+    /// Which lease a key is attached to. A key is here exactly if it is in the `keys` of that lease.
     items: Mutex<HashMap<Bytes, i64>>,
     /// The number of attached keys. While it is 0, puts skip the lookup.
     attached: AtomicUsize,
@@ -189,7 +189,8 @@ impl Lessor {
         if !keys.is_empty() {
             let mut items = lock(&self.items);
             for key in &keys {
-                items.remove(key);
+                let attached_to = items.remove(key);
+                debug_assert_eq!(attached_to, Some(id), "a revocation deletes another lease's key");
             }
             self.attached.store(items.len(), Ordering::Release);
         }
@@ -312,9 +313,9 @@ impl Lessor {
         match items.get_mut(key) {
             Some(current) if *current == id => return,
             Some(current) => {
-                if let Some(other) = self.table.get(*current) {
-                    lock(&other.keys).remove(key);
-                }
+                let other = self.table.get(*current);
+                let was_listed = other.is_some_and(|other| lock(&other.keys).remove(key));
+                debug_assert!(was_listed, "an attached key would outlive its lease");
             }
             None => {}
         }
@@ -328,13 +329,13 @@ impl Lessor {
     /// Detaches a key from a lease.
     pub fn detach_key(&self, id: i64, key: &[u8]) {
         let mut items = lock(&self.items);
-        if items.get(key) == Some(&id) {
+        let was_attached = items.get(key) == Some(&id);
+        if was_attached {
             items.remove(key);
             self.attached.store(items.len(), Ordering::Release);
         }
-        if let Some(lease) = self.table.get(id) {
-            lock(&lease.keys).remove(key);
-        }
+        let was_listed = self.table.get(id).is_some_and(|lease| lock(&lease.keys).remove(key));
+        debug_assert_eq!(was_attached, was_listed, "a key and its lease disagree");
     }
 }
 

@@ -23,7 +23,7 @@ struct Timed {
 
 /// The wheel. Insertion and removal take constant time.
 pub(super) struct Wheel {
-    /// All entries up to this tick have fired.
+    /// All entries up to this tick have fired, and each entry in `levels` has a later tick.
     current: u64,
     /// An emptied slot frees its buffer. Otherwise each slot would in time grow to the largest burst of leases.
     levels: [[Vec<Timed>; SLOTS]; LEVELS],
@@ -64,6 +64,7 @@ impl Wheel {
             }
             let slot = self.current as usize % SLOTS;
             for timed in take(&mut self.levels[0][slot]) {
+                debug_assert_eq!(timed.tick, self.current, "an entry fires early or late");
                 due(timed.entry);
             }
         }

@@ -9,12 +9,19 @@ use super::{Event, Revision};
 /// The recent changes in memory, which may not be committed yet. Readers look here before they look in the B+tree.
 #[derive(Debug, Default)]
 pub struct Tail {
+    /// The changes in revision order. No main revision between the first and the last is missing.
     events: VecDeque<Arc<Event>>,
 }
 
 impl Tail {
     /// Appends changes, each later than the one before.
     pub fn extend(&mut self, events: &[Arc<Event>]) {
+        debug_assert!(
+            self.events.back().into_iter().chain(events).is_sorted_by(|a, b| {
+                a.revision < b.revision && b.revision.main - a.revision.main <= 1
+            }),
+            "the recent changes are out of order, or have a gap"
+        );
         self.events.extend(events.iter().cloned());
     }
 

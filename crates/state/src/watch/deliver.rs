@@ -61,6 +61,7 @@ impl StreamState {
                 break;
             }
             let delivery = self.inbox.pop().expect("the last was just looked at");
+            debug_assert!(self.delivered <= revision, "invariant I9: the queue is out of order");
             self.delivered = revision;
             used += WEIGHT_MIN;
             // The subscription may be gone, or another one may have its number by now.
@@ -167,6 +168,7 @@ impl StreamState {
     pub(super) fn release(&mut self, at: u32) {
         let place = &mut self.subscriptions[at as usize];
         let Some(subscription) = place.take_if(|s| s.count == 0) else { return };
+        debug_assert!(subscription.members.is_empty(), "a watcher would lose its subscription");
         self.hub.unsubscribe(self.slot, std::iter::once((at, &subscription.range)));
         self.by_range.remove(&subscription.range);
         self.free_subscriptions.push(at);
@@ -174,9 +176,10 @@ impl StreamState {
 
     /// Adds a watcher to a subscription, which makes it synced.
     pub(super) fn add_synced(&mut self, at: u32, subscription: u32) {
-        let shape = self.watcher(at).shape;
+        let &Watcher { shape, next, .. } = self.watcher(at);
         let joined = self.subscriptions[subscription as usize].as_mut();
         let joined = joined.expect("a subscription in use is in its place");
+        debug_assert!(joined.since <= next, "invariant I9: a watcher would miss events");
         joined.count += 1;
         let group = match joined.members.iter().position(|(other, _)| *other == shape) {
             Some(group) => group,
@@ -214,6 +217,7 @@ impl StreamState {
     /// Ends the subscriptions whose events were not all queued, and makes their watchers read
     /// history from the first missing revision.
     pub(super) fn fall_back(&mut self) {
+        debug_assert!(self.inbox.is_empty(), "invariant I9: events before a gap would be lost");
         for gap in std::mem::take(&mut self.gaps) {
             // The subscription may be gone, or a newer subscription may have its number by now.
             let subscription = self.subscriptions[gap.subscription as usize].as_mut();
@@ -314,6 +318,11 @@ pub(super) fn send(
     config: &StreamConfig,
     out: &mut Vec<OutMessage>,
 ) {
+    debug_assert!(
+        batch.last >= watcher.resumes_at && batch.last > watcher.notified,
+        "invariant I9: a watcher gets revision {} too late, or twice",
+        batch.last
+    );
     if watcher.progress.is_some() {
         watcher.progress = Some(false);
     }

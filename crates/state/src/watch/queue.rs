@@ -112,6 +112,7 @@ impl QueueBound {
 
 #[derive(Default)]
 struct Inner {
+    /// The queued events, in revision order.
     entries: Vec<Delivery>,
     bytes: usize,
     /// The number of arena chunks from which the queued events come.
@@ -172,6 +173,11 @@ impl Queue {
         let deliveries = &mut batch.deliveries;
         let mut events = 0;
         if fits {
+            debug_assert!(
+                (inner.entries.last().into_iter().chain(&*deliveries))
+                    .is_sorted_by_key(|delivery| delivery.event.revision),
+                "invariant I9: events are queued out of order"
+            );
             events = deliveries.len();
             for Delivery { event, .. } in deliveries.iter_mut() {
                 if mem::replace(&mut inner.last_chunk, event.chunk) != event.chunk {

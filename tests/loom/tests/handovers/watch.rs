@@ -86,7 +86,7 @@ fn a_stream_is_woken_for_each_event() {
 /// Catches a `StreamState::join` that does not read history again after it has subscribed.
 #[test]
 fn a_stream_whose_queue_has_overflowed_gets_each_event_once() {
-    check(Mutant::RaceJoinSkipsHistory, DEADLOCK, || {
+    check(Mutant::RaceJoinSkipsHistory, "would miss events", || {
         let mut state = state();
         let stream = Stream::new(&state, 1).watch();
         put(&mut state, KEY);
@@ -100,7 +100,7 @@ fn a_stream_whose_queue_has_overflowed_gets_each_event_once() {
 /// Catches a `StreamState::place` that reads the revision before it subscribes.
 #[test]
 fn a_new_watcher_gets_the_events_after_the_revision_of_its_creation() {
-    check(Mutant::RaceSubscribedLate, "wrong events", || {
+    check(Mutant::RaceSubscribedLate, "would miss events", || {
         let mut state = state();
         let stream = Stream::new(&state, 8);
         let network = spawn(move || stream.watch());

@@ -111,6 +111,7 @@ impl Keys {
 
     /// Inserts a key at the position that `search` returned.
     pub fn insert(&mut self, i: usize, key: &[u8]) {
+        debug_assert_eq!(self.search(key), Err(i), "the keys would be out of order");
         if self.len() == 0 {
             self.text.clear();
             self.text.extend_from_slice(key);

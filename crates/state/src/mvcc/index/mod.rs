@@ -44,7 +44,7 @@ pub struct Index {
     tree: Tree,
     histories: Histories,
     log: Log,
-    /// The main revision of the last change.
+    /// The main revision of the last change. It never falls.
     last: i64,
     longest: Longest,
     /// The sum of the hashes of all live keys, for the state digest.
@@ -91,6 +91,7 @@ impl Index {
         has_lease: bool,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
     ) -> Put {
+        debug_assert!(self.last <= at.main, "a put comes out of revision order");
         self.last = at.main;
         let measure = |new: &NewVersion| {
             let (size, hash) = measure(new);
@@ -137,6 +138,7 @@ impl Index {
         let previous = record.delete(at, tombstone_len(key), &mut self.histories)?;
         let after = record.latest();
         leaf.changed = at.main;
+        debug_assert!(self.last <= at.main, "a delete comes out of revision order");
         self.last = at.main;
         self.tree.update_usage(&path, before, after);
         self.log.push(at.main, key, false);

@@ -29,6 +29,7 @@ const LEVELS: usize = 24;
 #[derive(Debug)]
 pub(super) struct Leaf {
     pub keys: Keys,
+    /// The record of each key, so `records.len() == keys.len()`.
     pub records: Vec<Record>,
     /// The leaf with the next keys, or `NONE`.
     pub next: u32,
@@ -38,7 +39,7 @@ pub(super) struct Leaf {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The separators between the children.
+    /// The separators between the children, so `keys.len() + 1 == children.len()`.
     keys: Keys,
     children: Vec<u32>,
     /// The space used below each child.
@@ -121,6 +122,7 @@ impl Inner {
 fn separator(left: &Keys, right: &Keys) -> Vec<u8> {
     let mut first = right.key(0);
     let last = left.key(left.len() - 1);
+    debug_assert!(last < first, "the keys of two nodes overlap");
     first.truncate(shared(&last, &first) + 1);
     first
 }
@@ -234,6 +236,7 @@ impl Tree {
         self.len += 1;
         self.update_usage(path, Usage::default(), record.latest());
         let leaf = &mut self.leaves[id];
+        debug_assert_eq!(leaf.keys.len(), leaf.records.len());
         leaf.keys.insert(i, key);
         grow(&mut leaf.records, 1, KEY_STEP);
         leaf.records.insert(i, record);
@@ -293,6 +296,10 @@ impl Tree {
     pub fn retain(&mut self, path: &Path, id: u32, flags: &[bool], histories: &Histories) {
         let leaf = &mut self.leaves[id];
         let before = leaf.records.len();
+        debug_assert!(
+            leaf.records.iter().zip(flags).all(|(record, stays)| *stays || !record.is_alive()),
+            "invariant I11: a compaction removes a live key"
+        );
         leaf.keys.retain(flags);
         let mut flags = flags.iter();
         leaf.records.retain(|_| *flags.next().expect("a flag for each record"));
@@ -306,6 +313,7 @@ impl Tree {
     /// Joins the small leaf at the path's end with a neighbour, and small nodes above it with theirs.
     fn join_leaf(&mut self, path: &Path, histories: &Histories) {
         let (node, i, left, right) = self.neighbours(path, path.len - 1);
+        debug_assert_eq!(self.leaves[left].next, right, "the chain would lose a leaf");
         let taken = self.leaves.remove(right);
         let leaf = &mut self.leaves[left];
         leaf.keys.append(&taken.keys);
@@ -387,6 +395,7 @@ impl Tree {
 }
 
 fn child_of(inner: &Inner, key: &[u8]) -> usize {
+    debug_assert_eq!(inner.keys.len() + 1, inner.children.len());
     match inner.keys.search(key) {
         Ok(i) => i + 1,
         Err(i) => i,
