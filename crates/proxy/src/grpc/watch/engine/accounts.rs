@@ -45,9 +45,16 @@ pub(super) struct Account {
     restoring: usize,
     guards: BTreeMap<Id, Guard>,
     by_range: BTreeMap<Range, Id>,
-    /// The member's ID, and the last permission change after which the member has rechecked this
-    /// account's guard watches.
-    checked: (u64, i64),
+    /// The last permission change after which the member has rechecked this account's guard watches.
+    checked: AuthChange,
+}
+
+/// A change of permissions, as a member reports it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct AuthChange {
+    member: u64,
+    /// The member's number for the change. Numbers of different members cannot be compared.
+    number: i64,
 }
 
 struct Guard {
@@ -105,7 +112,7 @@ impl Engine {
         let account = linked(&mut self.accounts, id);
         account.control = control;
         account.restoring = 0;
-        account.checked = (0, 0);
+        account.checked = AuthChange::default();
         let guards = take(&mut account.guards);
         let probes = take(&mut account.probes);
         guards.into_values().for_each(|guard| self.restore(id, guard));
@@ -234,10 +241,9 @@ impl Engine {
             return self.restore(id, guard);
         }
         let verdict = Verdict::from(response);
-        guard
-            .watchers
-            .into_iter()
-            .for_each(|(client, watcher)| self.reject(client, watcher, &verdict));
+        for (client, watcher) in guard.watchers {
+            self.reject(client, watcher, &verdict);
+        }
     }
 
     pub(super) fn release_guard(&mut self, id: Id, range: &Range, watcher: (Id, WatchId)) {
@@ -261,15 +267,13 @@ impl Engine {
     /// Handles the member's notice that permissions have changed, and has the accounts rechecked.
     pub(super) fn auth_changed(&mut self, notice: &WatchResponse) {
         let change = change(notice);
-        let is_new = change.0 != self.auth_change.0 || change.1 > self.auth_change.1;
+        let is_new =
+            change.member != self.auth_change.member || change.number > self.auth_change.number;
         if is_new && !self.has_several_members {
             self.auth_change = change;
-            self.accounts
-                .keys()
-                .copied()
-                .collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|id| self.review(id));
+            for id in self.accounts.keys().copied().collect::<Vec<_>>() {
+                self.review(id);
+            }
         }
     }
 
@@ -277,12 +281,9 @@ impl Engine {
     /// blocks all shared watches. etcd does not respond for a token from before a restore.
     pub(super) fn tick_accounts(&mut self) {
         if self.ticks.is_multiple_of(KEEP_ALIVE_TICKS) {
-            self.accounts
-                .keys()
-                .copied()
-                .collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|id| self.keep_alive(id));
+            for id in self.accounts.keys().copied().collect::<Vec<_>>() {
+                self.keep_alive(id);
+            }
         }
         if self.unchecked.is_empty() {
             self.checked_at = self.ticks;
@@ -290,11 +291,9 @@ impl Engine {
             let status =
                 Status::new(Code::Unavailable, "the member has not checked the token in time");
             let clients = self.unchecked.iter().flat_map(|id| &self.accounts[id].clients);
-            clients
-                .copied()
-                .collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|client| self.end(client, &status));
+            for client in clients.copied().collect::<Vec<_>>() {
+                self.end(client, &status);
+            }
         }
     }
 
@@ -315,9 +314,9 @@ impl Engine {
     /// Updates whether the shared watches must pause until the member has rechecked this account's
     /// permissions.
     fn review(&mut self, id: Id) {
-        let (member, change) = self.auth_change;
+        let AuthChange { member, number } = self.auth_change;
         let is_unchecked = |account: &&Account| {
-            let is_outdated = account.checked.0 == member && account.checked.1 < change;
+            let is_outdated = account.checked.member == member && account.checked.number < number;
             !self.has_several_members
                 && !account.guards.is_empty()
                 && (account.restoring > 0 || is_outdated)
@@ -340,6 +339,7 @@ impl Engine {
     }
 }
 
-fn change(notice: &WatchResponse) -> (u64, i64) {
-    (notice.header.unwrap_or_default().member_id, notice.compact_revision)
+fn change(notice: &WatchResponse) -> AuthChange {
+    let member = notice.header.unwrap_or_default().member_id;
+    AuthChange { member, number: notice.compact_revision }
 }

@@ -31,7 +31,7 @@ use etch_api::pb::etcdserverpb::ResponseHeader;
 use etch_api::pb::etcdserverpb::watch_request::RequestUnion;
 use etch_api::{Code, Status};
 
-use accounts::Account;
+use accounts::{Account, AuthChange};
 pub(super) use batch::Delivery;
 use clients::Client;
 use feeds::{Feed, Topic};
@@ -102,9 +102,8 @@ pub(super) struct Engine {
     /// Whether a member other than `first_member` has responded too. This happens behind a load
     /// balancer that routes each call separately.
     has_several_members: bool,
-    /// The member's ID, and the last permission change that it reported on a stream of shared
-    /// watches.
-    auth_change: (u64, i64),
+    /// The last permission change that the member reported on a stream of shared watches.
+    auth_change: AuthChange,
     /// The accounts whose permissions the member has yet to recheck. Shared watches pause while
     /// there are any.
     unchecked: BTreeSet<Id>,
@@ -173,7 +172,7 @@ impl Engine {
         self.checked_at = self.ticks;
         self.waiting_readers.clear();
         self.continuity = Continuity::Unknown;
-        self.auth_change = (0, 0);
+        self.auth_change = AuthChange::default();
         self.first_member = 0;
         self.has_several_members = false;
         self.regroup_feeds();
