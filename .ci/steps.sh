@@ -51,17 +51,17 @@ has_no_mutants() {
 }
 
 need_xtask() {
-  required build-xtask cargo build --locked --workspace --bin xtask
+  required build-xtask cargo build --locked --profile test --workspace --bin xtask
 }
 
 # Builds all tests and test tools.
 need_workspace() {
-  required build cargo build --locked --workspace --all-targets
+  required build cargo build --locked --profile test --workspace --all-targets
 }
 
 # Builds the program through which some tests of tests/interop use etch-client.
 need_rust_client() {
-  required build-scenarios cargo build --locked --workspace --example scenarios
+  required build-scenarios cargo build --locked --profile test --workspace --example scenarios
   save_after build-scenarios debug
 }
 

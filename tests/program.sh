@@ -3,7 +3,7 @@
 if [ -z "${ETCH_BIN:-}" ]; then
   ETCH_BIN=$(
     cd "$(dirname "${BASH_SOURCE[0]}")/.." &&
-      cargo build --target-dir "${CARGO_TARGET_DIR:-target}" --workspace --bin etch --example scenarios &&
+      cargo build --target-dir "${CARGO_TARGET_DIR:-target}" --profile test --workspace --bin etch --example scenarios &&
       realpath "${CARGO_TARGET_DIR:-target}/debug/etch"
   )
 fi

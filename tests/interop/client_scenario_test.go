@@ -203,7 +203,7 @@ func rustProgram(t testing.TB) string {
 	}
 	buildScenarios.Do(func() {
 		// With --workspace, the features are those of the Rust tests, so both share one build.
-		cmd := exec.Command("cargo", "build", "--quiet", "--workspace", "--example", "scenarios")
+		cmd := exec.Command("cargo", "build", "--quiet", "--profile=test", "--workspace", "--example", "scenarios")
 		cmd.Dir = root
 		if out, err := cmd.CombinedOutput(); err != nil {
 			t.Fatalf("cargo build: %v\n%s", err, out)

@@ -89,7 +89,7 @@ func pageCommands(t *testing.T, part string) (commands []pageCommand) {
 			}
 		case comment != nil && commandLine.MatchString(comment[1]):
 			add(comment[1], true)
-		case name == "README.md" && strings.HasPrefix(line, "cargo run --profile try "):
+		case name == "README.md" && strings.HasPrefix(line, "cargo run "):
 			// The server that it builds is the one that is tested here.
 			add("$ etch &", false)
 		case kind != "console":

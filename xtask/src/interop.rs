@@ -43,7 +43,8 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
         }
         _ => {
             // The example, which some tests need, also selects the features of `cargo test --workspace`.
-            cargo(root, &["build", &into, "--workspace", "--bin=etch", "--example=scenarios"])?;
+            let targets = ["--workspace", "--bin=etch", "--example=scenarios"];
+            cargo(root, &[&["build", &into, "--profile=test"][..], &targets].concat())?;
             (target.join("debug/etch"), args)
         }
     };

@@ -48,9 +48,9 @@ cargo xtask CHORE
 /// The loom tests are behind a feature, so that they are not built by default. The lint enables the
 /// feature so that clippy checks them.
 const LINT_FEATURES: &str = "etch-loom/models";
-/// The cargo arguments that build all programs and tests, with the same features as `cargo test
-/// --workspace`, so that both share one build.
-const BUILD: &[&str] = &["build", "--quiet", "--workspace", "--all-targets"];
+/// The cargo arguments that build all programs and tests, with the same profile and features as
+/// `cargo test --workspace`, so that both share one build.
+const BUILD: &[&str] = &["build", "--quiet", "--profile=test", "--workspace", "--all-targets"];
 
 fn main() -> ExitCode {
     let chore = env::args().nth(1).unwrap_or_default();
@@ -169,7 +169,7 @@ fn loom(root: &Path, args: impl Iterator<Item = String>) -> anyhow::Result<()> {
     let mut test = cargo_command(root, &["test", "--workspace", "--test", "handovers"]);
     test.arg("--features=etch-loom/models,etch-state/loom");
     for name in ["etch-state", "etch-raft-node"] {
-        test.arg(format!("--config=profile.dev.package.{name}.opt-level=0"));
+        test.arg(format!("--config=profile.test.package.{name}.opt-level=0"));
     }
     // A failure can abort the process, which would lose the captured message.
     test.args(["--", "--nocapture"]).args(args);

@@ -34,7 +34,7 @@ fn directory() -> PathBuf {
             };
             if !EXAMPLES.iter().all(fresh) {
                 let status = std::process::Command::new(env!("CARGO"))
-                    .args(["build", "-q", "-p", "etch-client", "--examples"])
+                    .args(["build", "-q", "--profile=test", "-p", "etch-client", "--examples"])
                     .current_dir(env!("CARGO_MANIFEST_DIR"))
                     .status()
                     .expect("cargo runs");
