@@ -13,7 +13,7 @@ const (
 	clusterStartSection   = "docs/getting-started/secure-cluster.md#start-a-cluster"
 	clusterStatusSection  = "docs/operators/clusters.md#status"
 	clusterRepairSection  = "docs/operators/clusters.md#repair"
-	clusterRecoverSection = "docs/operators/clusters.md#recover-from-a-lost-quorum"
+	clusterRecoverSection = "docs/operators/restore.md#recover-from-a-lost-quorum"
 
 	askClusterStatus = "etchctl cluster status --peer-url https://10.0.0.11:2380"
 )

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-const restoreSingleServer = "docs/operators/backup.md#restore-a-single-server"
+const restoreSingleServer = "docs/operators/restore.md#restore-a-single-server"
 
 func checkSingleServers(t *testing.T) {
 	t.Parallel()
@@ -64,10 +64,10 @@ func configuredServerSteps(t *testing.T) []pageCommand {
 			"export ETCDCTL_CERTS_DIR=~/certs/root ETCDCTL_ENDPOINTS=https://10.0.0.11:2379"),
 		onSingleServer(t,
 			"docs/operators/clusters.md#status",
-			"docs/operators/archive.md#see-what-it-has", "docs/operators/archive.md#put-keys-back",
-			"docs/operators/archive.md#all-disks-are-lost", "docs/operators/archive.md#verify-the-archive",
+			"docs/operators/backup.md#see-what-the-archive-has", "docs/operators/restore.md#put-keys-back",
+			"docs/operators/restore.md#restore-the-archive", "docs/operators/backup.md#verify-the-archive",
 			"docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#test-a-backup",
-			"docs/operators/clusters.md#restore-a-backup", upgradePackage, "docs/reference/versions.md#upgrade-a-cluster",
+			"docs/operators/restore.md#restore-a-snapshot", upgradePackage, "docs/reference/versions.md#upgrade-a-cluster",
 		),
 		addMember(t, "2", "m1"),
 		addMember(t, "3", "m1", "m2"),
