@@ -1,8 +1,18 @@
 #!/usr/bin/env python3
 """Runs a test suite of etcd or Kubernetes against a program, and fails if a result differs from expected.toml.
 
-Needs Go, curl, ip and unshare, and either root or user namespaces. The suites common and e2e build etcd 3.6, unless
-ETCD_3_6_BIN names that program.
+    tests/upstream/run.py target/release/etch robustness         # one suite
+    tests/upstream/run.py target/release/etch e2e CtlV3Version   # the tests that match a pattern
+
+Needs Linux, Go 1.26, Python 3.11, curl, ip and unshare, and either root or user namespaces. Each test has its own
+network namespace. The suites common and e2e build etcd 3.6, unless ETCD_3_6_BIN names that program.
+
+Run robustness on an idle machine: if hundreds of requests time out, its checker may not finish. A run is repeated
+once if its only error is too little load. The wrapper offers 11 failpoints, and a run need not draw them all. A
+partition does not always cause the intended snapshot, because etch keeps more log entries.
+
+The suites are changed in two places. The network proxy of robustness gets a larger queue, because it otherwise blocks
+after 16 failed connections. In Kubernetes' tests, the file that embeds etcd is replaced, so that the tests start etch.
 """
 
 import argparse
@@ -44,7 +54,6 @@ ISOLATED = [
     ip route add local 8.8.8.8 dev lo src 192.0.2.1
     "$@" || exit''', 'sh',
 ]
-
 
 @dataclass(frozen=True)
 class Runner:
@@ -98,9 +107,8 @@ class Runner:
         print(f'{checked.count((Result.PASS, None))} passed, {len(problems)} failed')
         return not problems
 
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument('program', type=Path, help='etch, or a directory with any etcd, etcdctl and etcdutl')
     parser.add_argument('suite', choices=SUITES)
     parser.add_argument('tests', nargs='?', default='', help='a regular expression that selects tests by name')
@@ -129,7 +137,6 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as root:
         runner = Runner(options.suite, Path(root), logs, prepare(options.suite, programs, BUILD, Path(root)), expected)
         sys.exit(0 if runner.run(pattern, options.rounds, options.jobs) else 1)
-
 
 if __name__ == '__main__':
     try:
