@@ -88,7 +88,11 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
         let ignored: Vec<&str> =
             checks.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| *flag).collect();
         if !ignored.is_empty() {
-            log_warn!(log, "--peer-auto-tls encrypts but checks no certificates; any host that reaches the peer port can act as a member", "ignored-flags" => ignored);
+            log_warn!(
+                log,
+                "--peer-auto-tls encrypts but checks no certificates; any host that reaches the peer port can act as a member",
+                "ignored-flags" => ignored,
+            );
         }
     } else if peer.client_cert_auth && peer.trusted_ca_file.is_empty() && !peer.cert_file.is_empty()
     {
@@ -127,7 +131,12 @@ pub fn event_logger(name: &'static str, log: &Logger) -> Box<dyn Fn(Event) + Sen
             log_warn!(log, "failed to reload TLS files; those of before are kept", "endpoint" => name, "error" => why);
         }
         Event::LostTrust(why) => {
-            log_error!(log, "new connections with certificates of the previous CA are refused", "endpoint" => name, "error" => why);
+            log_error!(
+                log,
+                "new connections with certificates of the previous CA are refused",
+                "endpoint" => name,
+                "error" => why,
+            );
         }
         Event::Warning(what) => log_warn!(log, "TLS", "endpoint" => name, "warning" => what),
     })

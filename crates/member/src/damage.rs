@@ -92,7 +92,11 @@ async fn hand_over(member: &Member, config: &Config) -> bool {
     let survey = Survey::take(List::default(), &urls, ask).await;
     let Some(to) = substitute(&us, &survey) else { return false };
     if member.is_leader() {
-        log_warn!(member.log, "handing over the leadership because of damage", "transferee-member-id" => format!("{:x}", to.id));
+        log_warn!(
+            member.log,
+            "handing over the leadership because of damage",
+            "transferee-member-id" => format!("{:x}", to.id),
+        );
         member.inbox.push(Command::TransferLeader(to.id, Box::new(drop)));
     }
     true
@@ -101,7 +105,11 @@ async fn hand_over(member: &Member, config: &Config) -> bool {
 fn set_refusal(member: &Member, refuses: bool) {
     match (member.refusal.set(Cause::Damage, refuses), refuses) {
         (false, true) => {
-            log_warn!(member.log, "sending clients to other members because of damage", "is-stalled" => member.view.is_stalled())
+            log_warn!(
+                member.log,
+                "sending clients to other members because of damage",
+                "is-stalled" => member.view.is_stalled(),
+            )
         }
         (true, false) => log_warn!(member.log, "serving clients again"),
         _ => {}
@@ -125,7 +133,13 @@ fn log_changes(member: &Member, known: &[Damage], found: &[Damage]) {
         let row = damage.row.as_ref();
         let key = row.map(|row| row.name.escape_ascii().to_string()).unwrap_or_default();
         let revision = row.and_then(|row| Revision::decode(&row.key)).map_or(0, |(at, _)| at.main);
-        log_error!(member.log, "found damage in the database", "error" => damage.to_string(), "key" => key, "revision" => revision);
+        log_error!(
+            member.log,
+            "found damage in the database",
+            "error" => damage.to_string(),
+            "key" => key,
+            "revision" => revision,
+        );
     }
     if found.is_empty() && !known.is_empty() {
         log_info!(member.log, "the damaged data is no longer in the database");

@@ -66,7 +66,12 @@ impl Scrubber {
                     None | Some(Ok(false)) => {}
                     Some(Ok(true)) => pause = STEP_PAUSE,
                     Some(Err(error)) => {
-                        log_warn!(member.log, "a step of the scrubber has failed", "step" => *what, "error" => error.to_string());
+                        log_warn!(
+                            member.log,
+                            "a step of the scrubber has failed",
+                            "step" => *what,
+                            "error" => error.to_string(),
+                        );
                         *due = Instant::now() + ERROR_PAUSE;
                     }
                 }

@@ -80,9 +80,20 @@ pub(crate) async fn discover(what: &Discovery<'_>, log: &Logger) -> anyhow::Resu
     }
     let errors = keep_valid(&mut found, what).await;
     if errors.is_empty() {
-        log_info!(log, "using validated discovered SRV endpoints", "srv-server" => what.domain, "endpoints" => urls(&found));
+        log_info!(
+            log,
+            "using validated discovered SRV endpoints",
+            "srv-server" => what.domain,
+            "endpoints" => urls(&found),
+        );
     } else {
-        log_warn!(log, "failed to validate discovered endpoints", "srv-server" => what.domain, "endpoints" => urls(&found), "error" => errors.join(","));
+        log_warn!(
+            log,
+            "failed to validate discovered endpoints",
+            "srv-server" => what.domain,
+            "endpoints" => urls(&found),
+            "error" => errors.join(","),
+        );
     }
     Ok(found)
 }

@@ -100,7 +100,11 @@ impl ConnectionLimit {
             && self.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
         {
             self.warned = Some(Instant::now());
-            log_warn!(log, "too many connections; close unused ones, or raise the limit of open files", "max-connections" => self.max);
+            log_warn!(
+                log,
+                "too many connections; close unused ones, or raise the limit of open files",
+                "max-connections" => self.max,
+            );
         }
         Arc::clone(&self.permits).acquire_owned().await.ok()
     }

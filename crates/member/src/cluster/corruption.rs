@@ -86,7 +86,12 @@ pub async fn check_at_start(member: &Member, leaves_verdict: bool) -> Result<(),
     let log = &member.log;
     let us = member.identity.member;
     let client = hash_client(member);
-    log_info!(log, "starting initial corruption check", "local-member-id" => format!("{us:x}"), "timeout" => client.time);
+    log_info!(
+        log,
+        "starting initial corruption check",
+        "local-member-id" => format!("{us:x}"),
+        "timeout" => client.time,
+    );
     let store = Arc::clone(&member.store);
     let ours = tokio::task::spawn_blocking(move || store.hash_kv(0)).await;
     let ours = ours.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;

@@ -103,7 +103,11 @@ pub async fn monitor(member: Arc<Member>, disk: Arc<dyn Disk>) {
     let (began_empty, ids) = match load_uncompared(disk.as_ref(), &member.snap_dir) {
         Some(list) => (list.began_empty, list.members),
         None => {
-            log_warn!(member.log, "cannot read which first members are still to be compared; comparing with all voters", "path" => file(&member.snap_dir).display().to_string());
+            log_warn!(
+                member.log,
+                "cannot read which first members are still to be compared; comparing with all voters",
+                "path" => file(&member.snap_dir).display().to_string(),
+            );
             // The member table may be incomplete until the log is applied.
             member.lifecycle.until(|progress| progress.is_published).await;
             let (mut voters, _) = member.members().voters_and_learners();
@@ -145,7 +149,12 @@ async fn save(member: &Member, disk: &Arc<dyn Disk>, list: Uncompared) {
     let dir = member.snap_dir.clone();
     let saving = tokio::task::spawn_blocking(move || save_uncompared(disk.as_ref(), &dir, &list));
     if let Ok(Err(error)) = saving.await {
-        log_warn!(member.log, "failed to write file", "path" => file(&member.snap_dir).display().to_string(), "error" => error.to_string());
+        log_warn!(
+            member.log,
+            "failed to write file",
+            "path" => file(&member.snap_dir).display().to_string(),
+            "error" => error.to_string(),
+        );
     }
 }
 
@@ -172,7 +181,12 @@ impl Comparer<'_> {
             Some((DataMatch::Equal, _)) => {
                 // The continuous comparison reports keys that have come to differ later.
                 if self.hashed.is_some() {
-                    log_info!(log, "compared keys with another first member; they are equal", "remote-peer-id" => peer, "revision" => before);
+                    log_info!(
+                        log,
+                        "compared keys with another first member; they are equal",
+                        "remote-peer-id" => peer,
+                        "revision" => before,
+                    );
                 }
                 return true;
             }

@@ -32,7 +32,12 @@ pub fn hand_over_leadership(member: &Member) {
 fn transfer(member: &Member, to: u64) {
     let us = member.identity.member;
     let ids = (format!("{us:x}"), format!("{to:x}"));
-    log_info!(member.log, "leadership transfer starting", "current-leader-member-id" => ids.0, "transferee-member-id" => ids.1);
+    log_info!(
+        member.log,
+        "leadership transfer starting",
+        "current-leader-member-id" => ids.0,
+        "transferee-member-id" => ids.1,
+    );
     let (answer, answered) = answer_channel();
     member.inbox.push(Command::TransferLeader(to, answer));
     let began = Instant::now();

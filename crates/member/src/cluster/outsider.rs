@@ -67,9 +67,18 @@ impl Caller {
             format!("{self} leads another cluster with the same id, and has this member in it");
         let path = marker(&member.snap_dir);
         if let Err(error) = fs::write(&path, &why) {
-            log_error!(member.log, "failed to write file", "path" => path.display().to_string(), "error" => error.to_string());
+            log_error!(
+                member.log,
+                "failed to write file",
+                "path" => path.display().to_string(),
+                "error" => error.to_string(),
+            );
         }
-        log_error!(member.log, "this member has lost acknowledged entries and cannot go on", "error" => explain(&why, &path));
+        log_error!(
+            member.log,
+            "this member has lost acknowledged entries and cannot go on",
+            "error" => explain(&why, &path),
+        );
         member.lifecycle.fail(Fatal::LogLost(explain(&why, &path)));
     }
 }

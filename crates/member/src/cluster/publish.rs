@@ -70,7 +70,11 @@ pub(super) async fn run(config: &Config, member: &Member) {
                 Ok(_) => break,
                 Err(Error::Stopped) => return,
                 Err(error) => {
-                    log_warn!(member.log, "failed to publish local member to cluster through raft", "error" => error.message());
+                    log_warn!(
+                        member.log,
+                        "failed to publish local member to cluster through raft",
+                        "error" => error.message(),
+                    );
                     // New peer URLs that are only in the flags may be why there is no quorum.
                     if !mem::replace(&mut are_flags_checked, true) {
                         ignored_flags(config, member);

@@ -41,7 +41,12 @@ impl JobMetrics {
                 Note::Compacted(revision) => {
                     let total = self.compaction_began.take().map_or(took, |began| began.elapsed());
                     metrics.compacted(total, unix_ms() / 1000);
-                    log_info!(context.log, "finished scheduled compaction", "compact-revision" => *revision, "took" => total);
+                    log_info!(
+                        context.log,
+                        "finished scheduled compaction",
+                        "compact-revision" => *revision,
+                        "took" => total,
+                    );
                 }
                 _ => {}
             }
@@ -60,7 +65,15 @@ impl JobMetrics {
             let kinds =
                 out.applied.iter().map(|(kind, _, count)| format!("{}:{count}", kind.name()));
             let request = kinds.collect::<Vec<_>>().join(" ");
-            log_warn!(log, "apply request took too long", "took" => each, "expected-duration" => self.slow_apply, "prefix" => "", "request" => request, "response" => "");
+            log_warn!(
+                log,
+                "apply request took too long",
+                "took" => each,
+                "expected-duration" => self.slow_apply,
+                "prefix" => "",
+                "request" => request,
+                "response" => "",
+            );
         }
         for (kind, ok, count) in out.applied.drain(..) {
             if let Some(op) = Op::of(kind) {

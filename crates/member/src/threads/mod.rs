@@ -88,7 +88,11 @@ trait DiskThread: Sized {
 /// Logs and records that the file at `path` is gone, and returns the failure.
 fn lost_file(path: &Path, context: &Context) -> Fatal {
     let path = path.display().to_string();
-    log_error!(context.log, "a file of the data directory was removed or replaced under the running server", "path" => path);
+    log_error!(
+        context.log,
+        "a file of the data directory was removed or replaced under the running server",
+        "path" => path,
+    );
     context.lifecycle.set_lost_files();
     Fatal::Storage(format!("{path} was removed or replaced"))
 }

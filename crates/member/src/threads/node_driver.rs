@@ -100,7 +100,12 @@ impl NodeDriver {
             }
         });
         let refused = |from, why: Refusal| {
-            log_warn!(log, "failed to process Raft message", "remote-peer-id" => format!("{from:x}"), "error" => why.to_string());
+            log_warn!(
+                log,
+                "failed to process Raft message",
+                "remote-peer-id" => format!("{from:x}"),
+                "error" => why.to_string(),
+            );
         };
         let notes = self.out.notes.len();
         let result = driver::turn(&mut self.node, now_ms, commands, &mut self.out, refused);

@@ -28,12 +28,21 @@ pub fn log(log: &Logger, identity: Identity, node: &Node<Caller>, note: &Note) {
             log_info!(log.named("raft"), &text);
         }
         Note::LeadershipAvoided(to) => {
-            log_info!(log, "handing over the leadership because of --avoid-leadership", "transferee-member-id" => format!("{to:x}"));
+            log_info!(
+                log,
+                "handing over the leadership because of --avoid-leadership",
+                "transferee-member-id" => format!("{to:x}"),
+            );
         }
         Note::UnreachableLeader(to) => {
             let members = node.state().members();
             let urls = members.get(node.id()).map(|us| us.peer_urls.join(",")).unwrap_or_default();
-            log_warn!(log, "handing over the leadership because no other voter can connect to this member", "stored-peer-urls" => urls, "transferee-member-id" => format!("{to:x}"));
+            log_warn!(
+                log,
+                "handing over the leadership because no other voter can connect to this member",
+                "stored-peer-urls" => urls,
+                "transferee-member-id" => format!("{to:x}"),
+            );
         }
         Note::Role(role, term) => became(log, node.id(), *role, *term),
         Note::ClusterVersion { version, before } => {

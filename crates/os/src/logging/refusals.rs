@@ -74,7 +74,12 @@ impl Refusals {
             self.lines.set(0);
             let left_out = self.left_out.take();
             if left_out > 0 {
-                log_warn!(self.log, "more connections were rejected than are logged", "message" => message, "left-out" => left_out);
+                log_warn!(
+                    self.log,
+                    "more connections were rejected than are logged",
+                    "message" => message,
+                    "left-out" => left_out,
+                );
             }
         }
         self.lines.set(self.lines.get() + 1);

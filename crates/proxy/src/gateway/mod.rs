@@ -219,7 +219,13 @@ async fn try_again(shared: Arc<Shared>, remote_id: RemoteId, logs_failure: bool)
         && logs_failure
     {
         let Shared { remotes, retry, log, .. } = &*shared;
-        log_warn!(log, "failed to activate endpoint (stay inactive for another interval)", "address" => remotes.address(remote_id), "interval" => *retry, "error" => error.to_string());
+        log_warn!(
+            log,
+            "failed to activate endpoint (stay inactive for another interval)",
+            "address" => remotes.address(remote_id),
+            "interval" => *retry,
+            "error" => error.to_string(),
+        );
     }
 }
 

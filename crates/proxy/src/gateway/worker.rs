@@ -155,13 +155,24 @@ impl WorkerState {
                 }
                 Ok(_) => unavailable.push(remote_id),
                 Err(error) if error.is_out_of_files() => {
-                    log_warn!(log, "failed to connect to endpoint", "address" => address(), "error" => error.to_string());
+                    log_warn!(
+                        log,
+                        "failed to connect to endpoint",
+                        "address" => address(),
+                        "error" => error.to_string(),
+                    );
                     return None;
                 }
                 Err(error) => {
                     failed.push(remote_id);
                     if remotes.mark_inactive(remote_id) {
-                        log_warn!(log, "deactivated endpoint", "address" => address(), "interval" => *retry, "error" => error.to_string());
+                        log_warn!(
+                            log,
+                            "deactivated endpoint",
+                            "address" => address(),
+                            "interval" => *retry,
+                            "error" => error.to_string(),
+                        );
                     }
                 }
             }

@@ -126,7 +126,13 @@ impl Proxy {
     /// Logs a finished call, if that is enabled.
     fn log_call(&self, method: Method, status: &Status) {
         if self.shared.config.log_calls {
-            log_info!(self.shared.log, "finished call", "grpc.method" => method.path(), "grpc.code" => status.code.name(), "grpc.error" => &*status.message);
+            log_info!(
+                self.shared.log,
+                "finished call",
+                "grpc.method" => method.path(),
+                "grpc.code" => status.code.name(),
+                "grpc.error" => &*status.message,
+            );
         }
     }
 }

@@ -153,7 +153,11 @@ impl Clients {
         let queue = self.numbers(|entry| !entry.signal.skips_drain());
         let Some(turn_time) = self.limits.turn_time(queue.len(), passwords) else { return };
         if self.limits.drain.is_zero() {
-            log_info!(log, "sending many clients away at once; --drain-timeout would send them away gradually", "clients" => queue.len());
+            log_info!(
+                log,
+                "sending many clients away at once; --drain-timeout would send them away gradually",
+                "clients" => queue.len(),
+            );
             return;
         }
         tokio::select! {

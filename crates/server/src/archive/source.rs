@@ -185,7 +185,14 @@ impl etch_archive::Member for MemberHandle<'_> {
                 } else {
                     Level::Warn
                 };
-                log_at!(log, level, "began a timeline in the archive", "timeline" => number, "reason" => reason.name(), "parent" => parent.unwrap_or(0));
+                log_at!(
+                    log,
+                    level,
+                    "began a timeline in the archive",
+                    "timeline" => number,
+                    "reason" => reason.name(),
+                    "parent" => parent.unwrap_or(0),
+                );
             }
             Note::Continues(timeline) => {
                 log_info!(log, "continues a timeline of the archive", "timeline" => timeline.number)
@@ -196,7 +203,12 @@ impl etch_archive::Member for MemberHandle<'_> {
             }
             Note::Trial(Trial { failure: None, base, findings, .. }) => {
                 let is_compared = findings.as_ref().is_some_and(|findings| findings.is_compared);
-                log_info!(log, "a trial restore of the archive has passed", "revision" => base.revision, "compared" => is_compared);
+                log_info!(
+                    log,
+                    "a trial restore of the archive has passed",
+                    "revision" => base.revision,
+                    "compared" => is_compared,
+                );
             }
             Note::Trial(Trial { failure: Some(why), .. }) => {
                 metrics.verify_failures.add(1);
@@ -213,7 +225,12 @@ impl etch_archive::Member for MemberHandle<'_> {
                 let logged = &self.logged[operation as usize];
                 if logged.get().is_none_or(|at| at.elapsed() >= FAILURE_LOG_INTERVAL) {
                     logged.set(Some(Instant::now()));
-                    log_warn!(log, "failed to archive; retrying", "operation" => operation.name(), "error" => error.to_string());
+                    log_warn!(
+                        log,
+                        "failed to archive; retrying",
+                        "operation" => operation.name(),
+                        "error" => error.to_string(),
+                    );
                 }
             }
         }

@@ -60,7 +60,11 @@ impl Authenticator {
             _ => bail!(jwt::BAD_OPTIONS),
         };
         if !Passwords::is_cost(config.bcrypt_cost) {
-            log_warn!(log, "use default bcrypt cost instead of the invalid given cost", "given-cost" => config.bcrypt_cost);
+            log_warn!(
+                log,
+                "use default bcrypt cost instead of the invalid given cost",
+                "given-cost" => config.bcrypt_cost,
+            );
         }
         Ok(Self {
             tokens,

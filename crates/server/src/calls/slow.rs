@@ -162,10 +162,27 @@ pub fn read(
     member.metrics.server.slow_applies.add(1);
     match answer {
         Ok(response) => {
-            log_warn!(member.log, message, "took" => took, "expected-duration" => expected, "prefix" => prefix, "request" => request, "response" => response);
+            log_warn!(
+                member.log,
+                message,
+                "took" => took,
+                "expected-duration" => expected,
+                "prefix" => prefix,
+                "request" => request,
+                "response" => response,
+            );
         }
         Err(status) => {
-            log_warn!(member.log, message, "took" => took, "expected-duration" => expected, "prefix" => prefix, "request" => request, "response" => "", "error" => &*status.message);
+            log_warn!(
+                member.log,
+                message,
+                "took" => took,
+                "expected-duration" => expected,
+                "prefix" => prefix,
+                "request" => request,
+                "response" => "",
+                "error" => &*status.message,
+            );
         }
     }
 }

@@ -93,10 +93,18 @@ fn warn_of_plain(key: &str, urls: &[Url], tls: &Tls, log: &Logger) {
     let has_files = tls.auto || !tls.options.is_empty();
     for url in urls.iter().filter(|url| !url.is_tls()) {
         if has_files {
-            log_warn!(log, "scheme is http or unix while key and cert files are present; ignoring key and cert files", key => url.to_string());
+            log_warn!(
+                log,
+                "scheme is http or unix while key and cert files are present; ignoring key and cert files",
+                key => url.to_string(),
+            );
         }
         if tls.options.client_cert_auth {
-            log_warn!(log, "scheme is http or unix while client cert auth is enabled; ignoring client cert auth for this URL", key => url.to_string());
+            log_warn!(
+                log,
+                "scheme is http or unix while client cert auth is enabled; ignoring client cert auth for this URL",
+                key => url.to_string(),
+            );
         }
     }
 }
@@ -230,7 +238,12 @@ pub fn log_open(config: &Config, member: u64, log: &Logger) {
 pub fn log_serving(listeners: &[ServedPort], log: &Logger) {
     for ServedPort { address, traffic, plain, tls } in listeners {
         if *plain {
-            log_info!(log, "serving client traffic insecurely; this is strongly discouraged!", "traffic" => traffic, "address" => address);
+            log_info!(
+                log,
+                "serving client traffic insecurely; this is strongly discouraged!",
+                "traffic" => traffic,
+                "address" => address,
+            );
         }
         if *tls {
             log_info!(log, "serving client traffic securely", "traffic" => traffic, "address" => address);

@@ -268,7 +268,12 @@ impl JoinState {
                     cache.list = list.clone();
                 }
                 Err(why) if cache.error.as_ref() != Some(why) => {
-                    log_warn!(self.log, "cannot use the list of members; keeping the last one", "path" => path, "error" => why);
+                    log_warn!(
+                        self.log,
+                        "cannot use the list of members; keeping the last one",
+                        "path" => path,
+                        "error" => why,
+                    );
                 }
                 _ => {}
             }

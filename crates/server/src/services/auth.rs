@@ -383,7 +383,13 @@ pub async fn check_password(
     let user = view.user(&request.name);
     let failed = |why: &dyn std::fmt::Display| {
         let from = from.map_or_else(String::new, |ip| ip.to_string());
-        log_warn!(net.member.log, "invalid authentication was requested", "user" => request.name, "remote" => from, "error" => why.to_string());
+        log_warn!(
+            net.member.log,
+            "invalid authentication was requested",
+            "user" => request.name,
+            "remote" => from,
+            "error" => why.to_string(),
+        );
     };
     if user.is_some_and(User::has_no_password) {
         failed(&NO_PASSWORD_USER);
@@ -423,5 +429,13 @@ fn audit(
     let by = claim.user().ok().flatten().map_or_else(String::new, |user| user.username.to_string());
     let from = info.peer().remote.map_or_else(String::new, |address| address.to_string());
     let result = error.map_or("done", |error| error.message());
-    log_info!(net.member.log, "auth change", "method" => method.name(), "subject" => subject, "by" => by, "remote" => from, "result" => result);
+    log_info!(
+        net.member.log,
+        "auth change",
+        "method" => method.name(),
+        "subject" => subject,
+        "by" => by,
+        "remote" => from,
+        "result" => result,
+    );
 }

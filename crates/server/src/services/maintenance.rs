@@ -177,7 +177,12 @@ pub async fn move_leader(net: &Rc<NetThreadState>, message: &Bytes) -> Result<By
     let began = net.member.clock.now_ms();
     let deadline = began + net.member.request_timeout_ms;
     let ids = (format!("{:x}", net.member.identity.member), format!("{:x}", request.target_id));
-    log_info!(net.member.log, "leadership transfer starting", "current-leader-member-id" => ids.0, "transferee-member-id" => ids.1);
+    log_info!(
+        net.member.log,
+        "leadership transfer starting",
+        "current-leader-member-id" => ids.0,
+        "transferee-member-id" => ids.1,
+    );
     while net.member.view.leader() != request.target_id {
         if net.member.clock.now_ms() >= deadline {
             return Err(Status::new(Code::Unknown, TRANSFER_TOO_LONG));
@@ -185,7 +190,13 @@ pub async fn move_leader(net: &Rc<NetThreadState>, message: &Bytes) -> Result<By
         tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
     }
     let took = Duration::from_millis(net.member.clock.now_ms() - began);
-    log_info!(net.member.log, "leadership transfer finished", "old-leader-member-id" => ids.0, "new-leader-member-id" => ids.1, "took" => took);
+    log_info!(
+        net.member.log,
+        "leadership transfer finished",
+        "old-leader-member-id" => ids.0,
+        "new-leader-member-id" => ids.1,
+        "took" => took,
+    );
     Ok(Bytes::new())
 }
 

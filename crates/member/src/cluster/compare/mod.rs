@@ -169,7 +169,12 @@ impl Monitor<'_> {
         if (&before, was_outvoted) != (&difference, is_outvoted) {
             match &difference {
                 Some(why) => {
-                    log_error!(member.log, "members have different data", "error" => why, "refuses-clients" => is_outvoted)
+                    log_error!(
+                        member.log,
+                        "members have different data",
+                        "error" => why,
+                        "refuses-clients" => is_outvoted,
+                    )
                 }
                 None => log_info!(member.log, "no voter that answers has different data any more"),
             }

@@ -39,7 +39,11 @@ impl Reporter {
             && begins(&mut self.keys_searched_at)
             && log_keys(member, other).await.is_none()
         {
-            log_warn!(member.log, "failed to find the keys that differ; see the other member's log", "remote-peer-id" => format!("{other:x}"));
+            log_warn!(
+                member.log,
+                "failed to find the keys that differ; see the other member's log",
+                "remote-peer-id" => format!("{other:x}"),
+            );
         }
         let differs = |(_, found): &(u64, &Compared)| {
             found.parts.iter().any(|part| matches!(part, Part::Users | Part::Leases))
@@ -51,7 +55,11 @@ impl Reporter {
         }
         for (other, _) in others {
             if log_names(member, other).await.is_none() {
-                log_warn!(member.log, "failed to find the users, roles or leases that differ", "remote-peer-id" => format!("{other:x}"));
+                log_warn!(
+                    member.log,
+                    "failed to find the users, roles or leases that differ",
+                    "remote-peer-id" => format!("{other:x}"),
+                );
             }
         }
     }
@@ -61,7 +69,12 @@ async fn log_keys(member: &Member, other: u64) -> Option<()> {
     let search = pages::search(member, other, DIGEST_KEYS).await?;
     let keys = read_store(&member.store, move |store, canceled| search.keys(store, canceled));
     for key in keys.await? {
-        log_error!(member.log, "a key differs on another member, or is missing there", "key" => key.escape_ascii().to_string(), "remote-peer-id" => format!("{other:x}"));
+        log_error!(
+            member.log,
+            "a key differs on another member, or is missing there",
+            "key" => key.escape_ascii().to_string(),
+            "remote-peer-id" => format!("{other:x}"),
+        );
     }
     Some(())
 }
@@ -70,7 +83,13 @@ async fn log_names(member: &Member, other: u64) -> Option<()> {
     let search = pages::search(member, other, DIGEST_NAMES).await?;
     for name in search.names(pages::named_rows(member).await?) {
         let (what, remedy) = describe(member, &name);
-        log_error!(member.log, "a user, role or lease differs on another member, or is missing there", "what" => what, "remedy" => remedy, "remote-peer-id" => format!("{other:x}"));
+        log_error!(
+            member.log,
+            "a user, role or lease differs on another member, or is missing there",
+            "what" => what,
+            "remedy" => remedy,
+            "remote-peer-id" => format!("{other:x}"),
+        );
     }
     Some(())
 }

@@ -129,7 +129,11 @@ async fn session(proxy: &Rc<Proxy>, link: &Rc<Link>, successor: &Rc<Successor>) 
             (take(&mut engine.commands), engine.has_several_members())
         });
         if has_several_members && !std::mem::replace(&mut has_warned, true) {
-            log_warn!(proxy.shared.log, "an endpoint leads to several members; clients with different tokens no longer share watches", "address" => link.address.text);
+            log_warn!(
+                proxy.shared.log,
+                "an endpoint leads to several members; clients with different tokens no longer share watches",
+                "address" => link.address.text,
+            );
         }
         for command in commands {
             match command {

@@ -142,7 +142,12 @@ impl Directory {
     pub(super) async fn recover(self: Arc<Self>, last: (u64, u64)) -> anyhow::Result<()> {
         blocking(move || {
             let revision = self.recovery.recover_alone(&self.disk, last, unix_ms())?;
-            log_warn!(self.log, "recovered the cluster with this member alone", "last-index" => last.1, "revision" => revision);
+            log_warn!(
+                self.log,
+                "recovered the cluster with this member alone",
+                "last-index" => last.1,
+                "revision" => revision,
+            );
             Ok(())
         })
         .await

@@ -74,7 +74,11 @@ pub(super) async fn highest_revision(join: &JoinState, data: &InitialData) -> i6
         return 0;
     }
     look_up(join, Archive::highest_revision).await.unwrap_or_else(|why| {
-        log_warn!(join.log, "cannot read the highest revision of the archive; raising the revision by the clock", "error" => why);
+        log_warn!(
+            join.log,
+            "cannot read the highest revision of the archive; raising the revision by the clock",
+            "error" => why,
+        );
         0
     })
 }
@@ -152,7 +156,13 @@ fn restore(
     };
     let to = Workspace { disk: Arc::new(disk), path: path.to_path_buf() };
     let mark = archive.restore(&target, Some(unix_ms()), &to, &mut watcher)?.mark;
-    log_info!(join.log, "restored from the archive", "timeline" => target.timeline.number, "revision" => mark.revision, "time" => format_time(mark.time_ms));
+    log_info!(
+        join.log,
+        "restored from the archive",
+        "timeline" => target.timeline.number,
+        "revision" => mark.revision,
+        "time" => format_time(mark.time_ms),
+    );
     warnings.extend(quota_warning(join, path));
     let moment = ArchivedMoment { warnings, ..archived_moment(target.timeline.number, mark) };
     join.current().restored = Some(Box::new(moment));

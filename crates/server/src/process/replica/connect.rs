@@ -125,7 +125,11 @@ impl Replica {
                 );
                 return Err(NoSource { refusers: [source].into(), ..NoSource::of(why) });
             }
-            log_warn!(join.log, "the source's clients need certificates, but local clients of this replica do not", "client-url" => url.to_string());
+            log_warn!(
+                join.log,
+                "the source's clients need certificates, but local clients of this replica do not",
+                "client-url" => url.to_string(),
+            );
         }
         Ok(())
     }

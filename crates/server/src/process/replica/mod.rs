@@ -171,7 +171,12 @@ impl Replica {
                     self.sources.borrow_mut().following();
                     return Ok(REFUSED_PAUSE);
                 }
-                log_warn!(join.log, "a copy of the database has failed", "source" => self.urls[source], "error" => why.to_string());
+                log_warn!(
+                    join.log,
+                    "a copy of the database has failed",
+                    "source" => self.urls[source],
+                    "error" => why.to_string(),
+                );
                 self.count_failed_copy(why.to_string());
                 Duration::ZERO
             }

@@ -54,10 +54,20 @@ pub(super) fn offer(directory: &Directory, log: &Logger) -> Option<i64> {
     let revision = revision(directory);
     match directory.make_snapshot() {
         Ok(()) => {
-            log_warn!(log, "the replica's previous data is a snapshot file; copy the file if the cluster is lost", "path" => path, "revision" => revision);
+            log_warn!(
+                log,
+                "the replica's previous data is a snapshot file; copy the file if the cluster is lost",
+                "path" => path,
+                "revision" => revision,
+            );
         }
         Err(error) => {
-            log_warn!(log, "cannot add a checksum to the replica's previous data", "path" => path, "error" => error.to_string());
+            log_warn!(
+                log,
+                "cannot add a checksum to the replica's previous data",
+                "path" => path,
+                "error" => error.to_string(),
+            );
         }
     }
     Some(revision)
@@ -77,7 +87,11 @@ pub(super) fn delete_or_keep(
         false => History::Different,
     };
     if history == History::Continued {
-        log_info!(log, "deleting the replica's previous data, because the source continues its history", "compared-writes" => matches!(evidence, Evidence::Database));
+        log_info!(
+            log,
+            "deleting the replica's previous data, because the source continues its history",
+            "compared-writes" => matches!(evidence, Evidence::Database),
+        );
         return fs::remove_file(directory.previous());
     }
     keep_as(directory, history, log)
@@ -94,10 +108,19 @@ fn keep_as(directory: &Directory, history: History, log: &Logger) -> io::Result<
     }
     let revision = revision(directory);
     let path = directory.keep_previous(revision, history == History::Uncompared)?;
-    log_warn!(log, "kept the replica's data as a snapshot file; delete the file if the cluster has lost no writes", "path" => path.display().to_string(), "revision" => revision);
+    log_warn!(
+        log,
+        "kept the replica's data as a snapshot file; delete the file if the cluster has lost no writes",
+        "path" => path.display().to_string(),
+        "revision" => revision,
+    );
     for path in directory.surplus_files()? {
         fs::remove_file(&path)?;
-        log_warn!(log, "deleted a kept snapshot file, because the replica has too many", "path" => path.display().to_string());
+        log_warn!(
+            log,
+            "deleted a kept snapshot file, because the replica has too many",
+            "path" => path.display().to_string(),
+        );
     }
     Ok(())
 }
