@@ -10,6 +10,9 @@ use tokio::time::Instant;
 use super::handle::Slot;
 use crate::error::Error;
 
+/// The shortest timeout of a repeated renewal, unless the first timeout was shorter.
+const REPEAT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
 /// The state of one lease.
 struct LeaseState {
     /// The time of the next renewal or timeout.
@@ -122,6 +125,12 @@ impl Keeper {
             }
             if kept.sent.is_some_and(|sent| now >= sent + kept.response_timeout) {
                 out.stuck = true;
+                // A load balancer can send the next renewal to the failed member too. Half of the
+                // remaining time is therefore kept for further attempts.
+                if kept.answered {
+                    let timeout = kept.response_timeout;
+                    kept.response_timeout = (timeout / 2).max(timeout.min(REPEAT_TIMEOUT_MIN));
+                }
             } else if kept.sent.is_none() {
                 kept.sent = Some(now);
                 out.ask.push(id);
@@ -304,6 +313,24 @@ mod tests {
         keeper.due(t + 9 * S);
         assert!(keeper.is_empty());
         assert_eq!(slot.take_lost(), Some(Error::LeaseLost(7)));
+    }
+
+    #[test]
+    fn a_stuck_renewal_is_repeated_three_times_before_the_lease_ends() {
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
+        let slot = Slot::new();
+        keeper.add(7, &slot, t, 6 * S);
+        keeper.due(t);
+        keeper.answer(alive(7, 12), t, 0.0);
+        assert_eq!(keeper.due(t + 4 * S), ask(&[7]));
+        for seconds in [8, 10, 11] {
+            let now = t + seconds * S;
+            assert_eq!(keeper.next(), Some(now));
+            assert!(keeper.due(now).stuck);
+            keeper.on_broken(now);
+            assert_eq!(keeper.due(now), ask(&[7]));
+        }
     }
 
     #[test]
