@@ -161,7 +161,12 @@ impl<T: Caller> Node<T> {
                     self.feeds.count_drop(arrival, DropReason::OtherTerm);
                     continue;
                 }
-                Origin::Peer { bound_to, .. } => bound_to,
+                Origin::Peer { arrival, bound_to, .. } => {
+                    if let Some(follower) = &mut self.follower {
+                        follower.backdate_proposals(arrival.due_ms);
+                    }
+                    bound_to
+                }
                 Origin::Node { .. } => None,
             };
             // A forwarded message has one term for all its entries.

@@ -35,6 +35,8 @@ struct SourceLink {
     has_sent_entries: bool,
     /// Bytes of proposals that were sent to the source and are not yet acknowledged.
     proposed: usize,
+    /// The earliest `Arrival::due_ms` among the forwarded proposals that are about to be sent.
+    oldest_due_ms: Option<u64>,
     /// The `proposal_term` of this source's last heartbeat.
     proposal_term: Option<u64>,
     /// Whether the source could not pass a proposal on, by its last heartbeat.
@@ -65,6 +67,14 @@ struct Unacknowledged {
 impl Follower {
     pub(super) fn has(&self, link: u64) -> bool {
         self.source.as_ref().is_some_and(|source| source.link == link)
+    }
+
+    /// Dates the next message of proposals no later than `due_ms`. The age of a forwarded proposal
+    /// then adds up over a chain of relays, so that each relay does not restart the request timeout.
+    pub fn backdate_proposals(&mut self, due_ms: u64) {
+        if let Some(SourceLink { oldest_due_ms, .. }) = &mut self.source {
+            *oldest_due_ms = Some(oldest_due_ms.map_or(due_ms, |oldest| oldest.min(due_ms)));
+        }
     }
 
     /// Whether the replica may send more proposals to its source. False without a source, and while
@@ -215,13 +225,14 @@ impl<T: Caller> Node<T> {
             return;
         };
         let link = source.link;
-        let now_ms = self.now_ms;
+        let has_proposals = messages.iter().any(|m| m.get_msg_type() == MessageType::MsgPropose);
+        let time_ms = source.oldest_due_ms.take_if(|_| has_proposals).unwrap_or(self.now_ms);
         let translated = messages.into_iter().filter_map(|message| match message.get_msg_type() {
             MessageType::MsgPropose => {
                 let bound_to = Some(message.term).filter(|term| *term != 0);
                 let entries = wire::to_peer(message).entries;
                 source.proposed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
-                Some(Message::Propose { time_ms: now_ms, bound_to, entries })
+                Some(Message::Propose { time_ms, bound_to, entries })
             }
             MessageType::MsgReadIndex => {
                 Some(Message::Read(u64::from_be_bytes(*wire::read_id(&message).first_chunk()?)))

@@ -238,6 +238,20 @@ fn a_relay_keeps_a_proposal_that_waits_for_its_window_and_confirms_it_when_it_le
 }
 
 #[test]
+fn a_proposal_keeps_its_age_when_a_relay_forwards_it() {
+    let mut relay = Relay::with_full_window();
+    let sent_ms = relay.0.now_ms;
+    relay.propose(0);
+    relay.wait(3000, 5);
+    relay.open_window();
+    let times = relay.0.out.links.drain(..).filter_map(|(_, message)| match message {
+        Link::Propose { time_ms, .. } => Some(time_ms),
+        _ => None,
+    });
+    assert_eq!(times.collect::<Vec<_>>(), [sent_ms]);
+}
+
+#[test]
 fn a_relay_with_a_full_window_drops_old_proposals_and_confirms_them_once() {
     let check = |why, delay: fn(&mut Relay)| {
         let mut relay = Relay::with_full_window();
