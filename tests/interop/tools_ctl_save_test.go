@@ -14,6 +14,9 @@ import (
 	"time"
 )
 
+// reportFUSE is an option of strace. The first field of the result of fstatfs is the type of the file system.
+const reportFUSE = "--inject=fstatfs:poke_exit=@arg2=4655736500000000"
+
 // TestSaveOnAMountedShare: a lock fails on SMB and can hang on NFS, and a bucket uploads the file at each sync.
 func TestSaveOnAMountedShare(t *testing.T) {
 	t.Parallel()
@@ -33,8 +36,6 @@ func TestSaveOnAMountedShare(t *testing.T) {
 		}
 		return names
 	}
-	// The first field of the result is the type of the file system.
-	const reportFUSE = "--inject=fstatfs:poke_exit=@arg2=4655736500000000"
 	for _, line := range []string{"ctl snapshot save saved.db", "ctl backup ."} {
 		if got := calls(line); !slices.Equal(got, []string{"fdatasync", "fdatasync", "fsync"}) {
 			t.Errorf("%s on a disk: %v", line, got)
@@ -42,6 +43,32 @@ func TestSaveOnAMountedShare(t *testing.T) {
 		if got := calls(line, reportFUSE); !slices.Equal(got, []string{"fsync"}) {
 			t.Errorf("%s on FUSE: %v", line, got)
 		}
+	}
+}
+
+// Some mounted buckets ignore fsync, and report a failed upload only when a descriptor is closed.
+func TestSaveFailsIfTheUploadFails(t *testing.T) {
+	t.Parallel()
+	s, dir := startServer(t, "etch"), t.TempDir()
+	trace := filepath.Join(t.TempDir(), "trace")
+	save := func(name string, options ...string) error {
+		strace := []string{"-y", "-o", trace, "-e", "trace=close,fstatfs", reportFUSE}
+		line := []string{programs["etch"], "ctl", "snapshot", "save", name}
+		cmd := exec.Command(installed(t, "strace"), slices.Concat(strace, options, line)...)
+		cmd.Dir, cmd.Env = dir, fileCommand(t, s, "").Env
+		return cmd.Run()
+	}
+	fine(t, save("stored.db"))
+	closes := regexp.MustCompile(`(?m)^close\(.*`).FindAllString(string(ok[[]byte](t)(os.ReadFile(trace))), -1)
+	before := slices.IndexFunc(closes, func(call string) bool { return strings.Contains(call, ".part>") })
+	if before < 0 {
+		t.Fatalf("the file is not closed before it is renamed: %v", closes)
+	}
+	if save("lost.db", fmt.Sprintf("--inject=close:error=EIO:when=%d", before+1)) == nil {
+		t.Error("the save succeeds")
+	}
+	if files := filesIn(t, dir); len(files) != 1 {
+		t.Error(files)
 	}
 }
 

@@ -113,7 +113,8 @@ impl PartialFile {
         if !checksum.is_right() {
             return damaged("does not match: the snapshot is damaged");
         }
-        self.file.sync_all().map_err(|e| DownloadError::Disk(text(e)))?;
+        let stored = self.file.sync_all().and_then(|()| writer.finish(&self.file));
+        stored.map_err(|e| DownloadError::Disk(text(e)))?;
         Ok(size)
     }
 

@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::io::ErrorKind::{InvalidInput, Unsupported};
 use std::io::{self, Write as _};
+use std::os::fd::IntoRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,9 +58,19 @@ impl Piecewise {
         })
     }
 
+    /// Returns the error that closing the file would report. Call this after a sync, because
+    /// some mounted buckets ignore syncs, and upload the file only when a descriptor is closed.
+    pub fn finish(&self, file: &File) -> io::Result<()> {
+        if self.is_on_fuse(file) { close(file.try_clone()?) } else { Ok(()) }
+    }
+
+    fn is_on_fuse(&self, file: &File) -> bool {
+        *self.is_on_fuse.get_or_init(|| is_on_fuse(file))
+    }
+
     /// Syncs the file, except on FUSE. A mounted bucket uploads the whole file at each sync.
     fn sync(&self, file: &File) -> io::Result<()> {
-        match self.is_on_fuse.get_or_init(|| is_on_fuse(file)) {
+        match self.is_on_fuse(file) {
             true => write_back(file),
             false => skip_unsupported(file.sync_data()),
         }
@@ -102,6 +113,14 @@ fn is_on_fuse(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| {
         found.f_fstypename.map(|c| c as u8).windows(4).any(|part| part == b"fuse")
     })
+}
+
+/// Closes a file. Dropping the file would ignore an error.
+#[allow(unsafe_code, reason = "std has no close that returns its error")]
+fn close(file: File) -> io::Result<()> {
+    // SAFETY: `into_raw_fd` gives up the descriptor, so nothing else uses or closes it.
+    let result = unsafe { libc::close(file.into_raw_fd()) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Ignores the error of a file system that cannot sync at all. A caller that needs the file to be

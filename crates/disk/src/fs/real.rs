@@ -192,7 +192,11 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.flush { self.file.sync_data() } else { Ok(()) }
+        if !self.flush {
+            return Ok(());
+        }
+        self.file.sync_data()?;
+        self.piecewise.as_ref().map_or(Ok(()), |piecewise| piecewise.finish(&self.file))
     }
 
     #[cfg(target_os = "linux")]
