@@ -140,6 +140,10 @@ func certificateTable(t testing.TB, usage, other x509.ExtKeyUsage) ([]certificat
 		{name: "through a CA with policyMappings", shown: through(issue(t, root, "middle", mapping), "x")},
 		{name: "through a CA with inhibitPolicyMapping", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x81, 1, 0)), "x")},
 		{name: "requireExplicitPolicy 0", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 0)), "x")},
+		{name: "requireExplicitPolicy beside a critical inhibitAnyPolicy", shown: through(issue(t, root, "middle", func(c *x509.Certificate) {
+			policies(54, 2, 1, 0)(c)
+			c.ExtraExtensions = append(c.ExtraExtensions, pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 36}, Value: []byte{0x30, 3, 0x80, 1, 0}})
+		}), "x")},
 		{name: "requireExplicitPolicy 1", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 1)), "x")},
 		{name: "requireExplicitPolicy beyond the chain", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 2)), "x")},
 		{name: "from an authority", shown: plain},

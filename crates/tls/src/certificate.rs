@@ -118,9 +118,11 @@ pub(crate) struct Certificate<'a> {
     pub purposes: Option<Purposes>,
     /// The name constraints on the certificates that this CA issues.
     pub constraints: Option<NameConstraints<'a>>,
-    /// The value `requireExplicitPolicy` of a critical extension `policyConstraints`. A chain that has
+    /// The value `requireExplicitPolicy` of the extension `policyConstraints`. A chain that has
     /// at least this many certificates below this one requires an explicit policy.
     pub explicit_policy_after: Option<u32>,
+    /// Whether `policyConstraints`, `policyMappings` or `inhibitAnyPolicy` is critical.
+    pub has_critical_policy: bool,
     /// Whether the certificate has an unsupported critical extension.
     pub has_unknown_critical: bool,
     signature: Signature<'a>,
@@ -167,6 +169,7 @@ impl<'a> Certificate<'a> {
             purposes: None,
             constraints: None,
             explicit_policy_after: None,
+            has_critical_policy: false,
             has_unknown_critical: false,
             signature: Signature::of(der).ok_or(X509Error::MalformedSignature)?,
         };
@@ -207,20 +210,21 @@ impl<'a> Certificate<'a> {
                     self.constraints = Some(constraints.clone());
                 }
                 ParsedExtension::PolicyConstraints(constraints) => {
-                    self.explicit_policy_after =
-                        constraints.require_explicit_policy.filter(|_| extension.critical);
+                    self.explicit_policy_after = constraints.require_explicit_policy;
+                    self.has_critical_policy |= extension.critical;
                 }
                 // RFC 5280 forbids mapping from or to `anyPolicy`.
                 ParsedExtension::PolicyMappings(policies) => {
+                    self.has_critical_policy |= extension.critical;
                     self.has_unknown_critical |= extension.critical
                         && policies.mappings.iter().any(|mapping| {
                             mapping.issuer_domain_policy == ANY_POLICY
                                 || mapping.subject_domain_policy == ANY_POLICY
                         });
                 }
+                ParsedExtension::InhibitAnyPolicy(_) => self.has_critical_policy |= extension.critical,
                 // Policies matter only in a chain that requires an explicit policy, which is refused.
                 ParsedExtension::CertificatePolicies(_)
-                | ParsedExtension::InhibitAnyPolicy(_)
                 | ParsedExtension::CRLDistributionPoints(_) => {}
                 ParsedExtension::ParseError { .. } => {
                     return Err(X509Error::MalformedExtension(extension.oid.to_string()));
