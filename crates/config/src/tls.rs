@@ -60,7 +60,8 @@ pub(super) fn note_skipped_certificates(
     notes: &mut Vec<Note>,
 ) {
     let (join, discovery) = (&config.auto_join, &config.discovery);
-    let bundle = env.iter().filter(|(name, _)| name == "AWS_CA_BUNDLE").map(|(_, path)| path);
+    let is_bundle = |name: &str| matches!(name, "AWS_CA_BUNDLE" | "SSL_CERT_FILE");
+    let bundle = env.iter().filter(|(name, _)| is_bundle(name)).map(|(_, path)| path);
     let paths = [&join.cert, &join.cacert, &discovery.cert, &discovery.cacert];
     let mut paths: BTreeSet<&String> = paths.into_iter().chain(bundle).collect();
     let peer = &config.peer_tls.options;

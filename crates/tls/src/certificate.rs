@@ -222,7 +222,9 @@ impl<'a> Certificate<'a> {
                                 || mapping.subject_domain_policy == ANY_POLICY
                         });
                 }
-                ParsedExtension::InhibitAnyPolicy(_) => self.has_critical_policy |= extension.critical,
+                ParsedExtension::InhibitAnyPolicy(_) => {
+                    self.has_critical_policy |= extension.critical
+                }
                 // Policies matter only in a chain that requires an explicit policy, which is refused.
                 ParsedExtension::CertificatePolicies(_)
                 | ParsedExtension::CRLDistributionPoints(_) => {}

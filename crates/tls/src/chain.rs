@@ -199,7 +199,8 @@ impl<'s> Search<'s> {
         // A chain without a critical policy extension has always been accepted, whatever it requires.
         let is_strict = chain.iter().copied().chain([root]).any(|cert| cert.has_critical_policy);
         for (below, cert) in chain.iter().copied().chain([root]).enumerate() {
-            if is_strict && cert.explicit_policy_after.is_some_and(|after| below >= after as usize) {
+            if is_strict && cert.explicit_policy_after.is_some_and(|after| below >= after as usize)
+            {
                 return Err(invalid(format!(
                     "the extension policyConstraints of {:?} sets requireExplicitPolicy, which is not supported",
                     Anchor::of(cert).name()

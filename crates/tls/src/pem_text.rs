@@ -17,7 +17,7 @@ pub(crate) const REVOCATION_LIST: &str = "X509 CRL";
 #[derive(Debug)]
 pub(crate) struct Skipped<'t> {
     file: &'t str,
-    /// The line in which the block begins, counted from 1.
+    /// The line in which the block begins, or else ends, counted from 1.
     line: usize,
     label: &'static str,
     fault: Fault,
@@ -31,6 +31,7 @@ enum Fault {
     Joined,
     ByteOrderMark,
     FirstLine,
+    NoBegin,
     NoEnd,
 }
 
@@ -52,6 +53,7 @@ impl fmt::Display for Skipped<'_> {
             }
             Fault::ByteOrderMark => f.write_str("save it as UTF-8 without a byte order mark"),
             Fault::FirstLine => write!(f, "the whole line must be -----BEGIN {label}-----"),
+            Fault::NoBegin => write!(f, "the line -----BEGIN {label}----- is missing"),
             Fault::NoEnd => write!(f, "the line -----END {label}----- is missing"),
         }
     }
@@ -66,6 +68,8 @@ pub(crate) fn skipped<'t>(pem: Named<'t>, label: &'static str) -> Vec<Skipped<'t
     // The line in which the current block has begun, if the block has this label.
     let mut open = None;
     let mut is_first = true;
+    // Whether the current block has been reported because of its first line.
+    let mut is_reported = false;
     let text = String::from_utf8_lossy(pem.text);
     let lines = text.split('\n').zip(1..);
     for (line, number) in lines.flat_map(|(line, n)| line.split('\r').map(move |part| (part, n))) {
@@ -75,8 +79,11 @@ pub(crate) fn skipped<'t>(pem: Named<'t>, label: &'static str) -> Vec<Skipped<'t
             report(begun, Fault::NoEnd);
         }
         let is_end = line.starts_with(&end) && open.take().is_some();
+        if line.starts_with(&end) && !std::mem::take(&mut is_reported) && !is_end {
+            report(number, Fault::NoBegin);
+        }
         if line.trim_end_matches(' ') == begin {
-            open = Some(number);
+            (open, is_reported) = (Some(number), false);
         } else if mentions_begin(line, label) {
             let fault = if is_end && is_first {
                 Fault::JoinedToFirst
@@ -88,6 +95,7 @@ pub(crate) fn skipped<'t>(pem: Named<'t>, label: &'static str) -> Vec<Skipped<'t
                 Fault::FirstLine
             };
             report(number, fault);
+            is_reported = true;
         }
         is_first &= !is_end;
     }
@@ -168,6 +176,7 @@ mod tests {
             (format!("{BLOCK}\n  {BLOCK}"), 2, vec![(4, Fault::FirstLine)]),
             (format!("{BLOCK}\n{}", other("TRUSTED CERTIFICATE")), 2, vec![(4, Fault::FirstLine)]),
             (format!("-----BEGIN CERTIFICATE-----\nQUJD\n{BLOCK}"), 2, vec![(1, Fault::NoEnd)]),
+            (format!("{BLOCK}\nQUJD\n-----END CERTIFICATE-----"), 2, vec![(5, Fault::NoBegin)]),
         ] {
             let found = skipped(Named { name: "f", text: text.as_bytes() }, CERTIFICATE);
             assert_eq!(Vec::from_iter(found.iter().map(|s| (s.line, s.fault))), want, "{text}");
