@@ -9,8 +9,11 @@ use crate::loaded::Loaded;
 use crate::note::Note;
 
 /// The ends of the names of all settings whose values are secret, in lower case and with dashes.
-const SECRET_NAMES: [&str; 4] =
-    ["password", "discovery-user", "secret-access-key", "session-token"];
+const SECRET_NAMES: [&str; 5] =
+    ["password", "discovery-user", "etcdctl-user", "secret-access-key", "session-token"];
+
+/// The beginning of the archive's key, which an operator may give in place of the key's file.
+const AGE_KEY: &str = "AGE-SECRET-KEY-";
 
 /// Redacts the result of loading the configuration, and the notes about it.
 pub(super) fn outcome(loaded: &mut Loaded, notes: &mut [Note]) {
@@ -38,7 +41,8 @@ fn message(text: &str) -> String {
             let rest = &line[*end..];
             rest.starts_with('=') || (*end > quote && rest.starts_with(':'))
         };
-        match ends_of_names(line).into_iter().filter(is_assignment).min() {
+        let age_key = line.find(AGE_KEY).map(|at| at + AGE_KEY.len() - 1);
+        match ends_of_names(line).into_iter().filter(is_assignment).chain(age_key).min() {
             Some(end) => format!("{}***", &line[..=end]),
             None => line.to_owned(),
         }
@@ -75,6 +79,8 @@ mod tests {
                 "bad \"1 ETCD_DISCOVERY_PASSWORD=***\nmore",
             ),
             ("a: found \"é discovery-user: a:x\"", "a: found \"é discovery-user:***"),
+            ("bad \"1 ETCDCTL_USER=root:x\"", "bad \"1 ETCDCTL_USER=***"),
+            ("open AGE-SECRET-KEY-1X: no such file", "open AGE-SECRET-KEY-***"),
         ] {
             assert_eq!(message(text), want);
         }
