@@ -119,6 +119,9 @@ impl Writer {
             NewRoot::Page(id) => id,
             NewRoot::Same | NewRoot::Inline(_) => old.root,
         };
+        if let Some(page) = out.space.wrongly_given() {
+            return Err(damaged(page, "its pages are not those of one node in use"));
+        }
         if old.freelist != NO_FREELIST {
             out.space.give(old.freelist, freelist_pages(view, old.freelist)?);
         }

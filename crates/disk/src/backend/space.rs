@@ -211,6 +211,15 @@ impl Space {
         self.given.push((start, pages));
     }
 
+    /// Returns the first page of a freed run that is not exactly one node in use. Such a run comes
+    /// from a damaged header or pointer in a page without checksums.
+    pub fn wrongly_given(&self) -> Option<u64> {
+        let is_node = |&(start, pages): &(u64, u64)| {
+            self.heads.get(start) && self.tails.next_set(start) == Some(start + pages - 1)
+        };
+        self.given.iter().find(|run| !is_node(run)).map(|(start, _)| *start)
+    }
+
     /// Returns the high-water mark (the number of pages in the file) that would result if the transaction committed
     /// now.
     pub fn settled_high(&self) -> u64 {

@@ -161,6 +161,7 @@ impl Operation {
 fn each_operation_names_the_damage_that_it_meets() {
     use Operation::*;
     const TOO_DEEP: &str = "branches nested too deep";
+    const NOT_A_NODE: &str = "its pages are not those of one node in use";
 
     let keys = |value: &[u8]| [bucket(3, "key", value)];
     let root_cycle = [branch(2, [("key", 2)])];
@@ -181,6 +182,7 @@ fn each_operation_names_the_damage_that_it_meets() {
         (&uneven, &[Start], 7, "a leaf at another depth than the others"),
         (&uneven, &[Commit], 0, "leaves at different depths"),
         (&[branch(5, [])], &[Start, Seek, Commit], 5, "a branch without children"),
+        (&[with_overflow(leaf(7, ["c"]), 1)], &[Commit], 7, NOT_A_NODE),
         (&[leaf(7, [])], &[Seek], 7, "an empty leaf"),
         (&[branch(5, [("a", 6), ("c", 7), ("c", 8)])], &[Start, Commit], 5, "keys out of order"),
         (&c_is_a_bucket, &[Start], 7, "a bucket where a key belongs"),
