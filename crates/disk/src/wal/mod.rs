@@ -308,7 +308,7 @@ impl Wal {
             return Ok(removed);
         }
         let first_held = self.held.front().map_or(0, |h| h.name.seq);
-        debug_assert_eq!(first_held + self.held.len() as u64, self.tail_seq() + 1);
+        debug_assert_eq!(self.tail_seq() - first_held, self.held.len() as u64 - 1);
         let found = segments(self.disk.as_ref(), &self.dir)?;
         let surplus = found.len().saturating_sub(max);
         for old in found.into_iter().take(surplus).take_while(|s| s.seq < first_held) {
