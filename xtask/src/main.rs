@@ -159,8 +159,7 @@ fn smoke(root: &Path, program: Option<String>) -> anyhow::Result<()> {
     if let Some(path) = program {
         return smoke::cluster(&std::fs::canonicalize(&path).map_err(|e| anyhow!("{path}: {e}"))?);
     }
-    cargo(root, &["build", "--bin", "etch"])?;
-    smoke::cluster(&target_dir(root).join("debug/etch"))
+    smoke::cluster(&self::program(root, "etch")?)
 }
 
 /// Runs the loom tests. Only the two crates that get loom's types are compiled again, without

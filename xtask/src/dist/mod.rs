@@ -28,7 +28,7 @@ cargo xtask dist [--target TARGET] [--profile NAME] [--busybox PATH] [--out DIR]
 cargo xtask dist --bin PATH [--busybox PATH] [--out DIR]
 
   --target TARGET  what to build for, such as aarch64-unknown-linux-gnu (default: this machine)
-  --profile NAME   how to build: `dist`, the default, takes long, and `try` is for trying the packages on x86-64
+  --profile NAME   how to build: `dist`, the default, takes long, and `dev` is for trying the packages on x86-64
   --bin PATH       pack this program and build none (default: ETCH_BIN, if set and nothing is said of a build). In
                    an image it has to be a static one, as this command builds it
   --busybox PATH   the shell of the second image: static, and for the same processor (default: /bin/busybox,
