@@ -72,22 +72,23 @@ func TestSaveFailsIfTheUploadFails(t *testing.T) {
 	}
 }
 
-func TestSaveReplacesStalledAndKilledSaves(t *testing.T) {
+func TestSaveReplacesKilledSaves(t *testing.T) {
 	t.Parallel()
 	s, dir := startServer(t, "etch"), t.TempDir()
 	putIncompressible(t, newClient(t, s), "key", 1)
 	target, stalls := filepath.Join(dir, "saved.db"), stalling(t, s.own(), 100_000)
 	var previous []string
-	for _, isKilled := range []bool{true, true, false} {
+	for range 2 {
 		l := live(t, s, linkTo(t, "etchctl"), []string{"ETCDCTL_ENDPOINTS=" + stalls}, "snapshot", "save", target)
 		until(t, "a new temporary file replaces the previous one", holds(func() bool {
 			files := filesIn(t, dir)
 			return len(files) == 1 && !slices.Equal(files, previous)
 		}))
-		if previous = filesIn(t, dir); isKilled {
-			fine(t, l.cmd.Process.Kill())
-			l.end()
-		}
+		previous = filesIn(t, dir)
+		fine(t, l.cmd.Process.Kill())
+		l.end()
+		// A file that was written in the last minute may belong to a running save.
+		fine(t, os.Chtimes(previous[0], time.Time{}, time.Now().Add(-2*time.Minute)))
 	}
 	newOperator(t, s.own()).once("snapshot save "+target, succeeds)
 	if files := filesIn(t, dir); len(files) != 1 || len(keysInSnapshot(t, target)) != 2 {

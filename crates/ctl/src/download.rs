@@ -30,6 +30,10 @@ const PIECE: usize = 1 << 20;
 pub const SUFFIX: &str = ".part";
 /// Precedes the random part of a temporary file's name: `TARGET.etch-0123abcd.part`.
 const MARK: &str = ".etch-";
+/// The most bytes of the target's name that fit into a temporary file's name of 255 bytes.
+const STEM_BYTES_MAX: usize = 255 - MARK.len() - 8 - SUFFIX.len();
+/// A temporary file of the same target is deleted if nothing was written to it for this long.
+const REPLACED_AFTER: Duration = Duration::from_secs(60);
 /// The temporary file of another target is deleted if nothing was written to it for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
@@ -56,14 +60,13 @@ impl PartialFile {
     /// snapshot contains all keys and password hashes.
     ///
     /// Deletes the temporary files that killed downloads have left. An earlier download to the same
-    /// target fails if it is still running.
+    /// target then fails if it is stalled.
     pub fn create(target: &Path) -> anyhow::Result<Self> {
-        // Delete before creating, so that two downloads cannot delete each other's files.
         remove_leftovers(target);
         let mut random = [0; 4];
         aws_lc_rs::rand::fill(&mut random).map_err(|_| anyhow!("could not get random bytes"))?;
-        let path =
-            with_suffix(target, &format!("{MARK}{:08x}{SUFFIX}", u32::from_be_bytes(random)));
+        let random = u32::from_be_bytes(random);
+        let path = directory_of(target).join(format!("{}{MARK}{random:08x}{SUFFIX}", stem(target)));
         let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         let file = opened.map_err(|e| {
             let part = with_suffix(target, SUFFIX);
@@ -177,27 +180,34 @@ fn directory_of(target: &Path) -> &Path {
     target.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Returns the part of the target's name with which the names of its temporary files begin.
+fn stem(target: &Path) -> String {
+    let name = target.file_name().unwrap_or_default().to_string_lossy();
+    name[..name.floor_char_boundary(STEM_BYTES_MAX)].to_owned()
+}
+
 /// Returns the name of the target, if `name` is that of a [`PartialFile`].
 pub fn target_of(name: &str) -> Option<&str> {
     let (target, random) = name.strip_suffix(SUFFIX)?.rsplit_once(MARK)?;
     (random.len() == 8 && random.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(target)
 }
 
-/// Deletes all temporary files of `target`, and the abandoned ones of other targets in its
-/// directory. Errors are ignored, because a leftover must not prevent a backup.
+/// Deletes the temporary files in the directory of `target` to which no download writes any more.
+/// Errors are ignored, because a leftover must not prevent a backup.
 fn remove_leftovers(target: &Path) {
+    let remove_if_idle = |path: &Path, limit: Duration| {
+        let written = fs::symlink_metadata(path).and_then(|metadata| metadata.modified());
+        if written.is_ok_and(|at| at.elapsed().is_ok_and(|idle| idle > limit)) {
+            let _ = fs::remove_file(path);
+        }
+    };
     // etcd's tool and earlier releases use this name.
-    let _ = fs::remove_file(with_suffix(target, SUFFIX));
+    remove_if_idle(&with_suffix(target, SUFFIX), REPLACED_AFTER);
     let Ok(entries) = fs::read_dir(directory_of(target)) else { return };
-    let own = target.file_name().unwrap_or_default().to_string_lossy();
+    let own = stem(target);
     for entry in entries.map_while(Result::ok) {
-        let is_abandoned = || {
-            let written = entry.metadata().and_then(|metadata| metadata.modified());
-            written.is_ok_and(|at| at.elapsed().is_ok_and(|idle| idle > ABANDONED_AFTER))
-        };
-        let name = entry.file_name();
-        if target_of(&name.to_string_lossy()).is_some_and(|of| of == own || is_abandoned()) {
-            let _ = fs::remove_file(entry.path());
+        if let Some(of) = target_of(&entry.file_name().to_string_lossy()) {
+            remove_if_idle(&entry.path(), if of == own { REPLACED_AFTER } else { ABANDONED_AFTER });
         }
     }
 }
@@ -236,9 +246,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_earlier_download_cannot_touch_the_result_of_a_later_one() {
+    fn two_downloads_to_one_name_both_succeed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let target = dir.path().join("backup.db");
+        let target = dir.path().join("é".repeat(125));
         let write = |part: &PartialFile, bytes: &[u8]| {
             Piecewise::default().write_all(&part.file, bytes).expect("there is room");
         };
@@ -247,8 +257,8 @@ mod tests {
         write(&second, b"second");
         write(&first, b"the first");
 
-        let refusal = first.commit(&target).expect_err("its file is gone");
-        assert!(refusal.to_string().contains("a later save"), "{refusal}");
+        first.commit(&target).expect("the file is still there");
+        assert_eq!(fs::read(&target).expect("a file"), b"the first");
         second.commit(&target).expect("the file is still there");
         assert_eq!(fs::read(&target).expect("a file"), b"second");
     }
@@ -257,8 +267,9 @@ mod tests {
     fn only_the_files_of_killed_downloads_are_deleted() {
         let dir = tempfile::tempdir().expect("a directory");
         let files = [
-            ("a.db.etch-0123abcd.part", 0, false),
-            ("a.db.part", 0, false),
+            ("a.db.etch-0123abcd.part", 1, false),
+            ("a.db.etch-4567abcd.part", 0, true),
+            ("a.db.part", 1, false),
             ("b.db.etch-0123abcd.part", 25, false),
             ("c.db.etch-0123abcd.part", 23, true),
             ("b.db.part", 25, true),
