@@ -143,10 +143,13 @@ func TestDoctorSettingsOfEtch(t *testing.T) {
 		"cors: ['http://a']", "host-whitelist: [a]", "host-whitelist: a", "log-outputs: stderr", "log-outputs: [stderr]",
 		"cipher-suites: TLS_AES_128_GCM_SHA256", "peer-transport-security: {allowed-cn: a}", "peer-transport-security: {allowed-cn: [a]}",
 		"discovery-config: {client: {dial-timeout: 2s}}", "feature-gates: FastLeaseKeepAlive=true", "drain-timeout: 20s",
+		"compaction-batch-limit: 5\nexperimental-compaction-batch-limit: 5",
+		"feature-gates: InitialCorruptCheck=true\nexperimental-initial-corrupt-check: true",
 	}
 	variables := []string{
 		"ETCD_DRAIN_TIMEOUT=20s", "ETCD_QUOTA_BACKEND_BYTES=2GiB", "ETCD_ADVERTISE_CLIENT_URLS=",
 		"ETCD_LISTEN_CLIENT_URLS=https://127.0.0.1:0", "ETCD_LISTEN_PEER_URLS=https://127.0.0.1:0",
+		"ETCD_ADVERTISE_CLIENT_URLS=http://[127.0.0.1]:2379",
 	}
 	for _, release := range plusNightly([]string{"3.6"}, "3.5", "3.7") {
 		t.Run(release, func(t *testing.T) {

@@ -20,6 +20,24 @@ pub enum KeyType {
     List,
 }
 
+/// What has replaced an experimental flag in etcd 3.6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Successor {
+    /// The flag with this name.
+    Flag(&'static str),
+    /// The feature gate with this name.
+    Gate(&'static str),
+}
+
+/// Returns the successor of the flag `name`, if that flag was replaced.
+pub fn successor(name: &str) -> Option<Successor> {
+    match table::find(name)?.kind {
+        Kind::Renamed(current) => Some(Successor::Flag(current)),
+        Kind::Gate(gate) => Some(Successor::Gate(gate)),
+        _ => None,
+    }
+}
+
 /// Returns the names of the flags that no release of etcd has.
 pub fn own_flags() -> impl Iterator<Item = &'static str> {
     table::all().filter(|flag| !flag.is_in_etcd).map(|flag| flag.name)

@@ -50,7 +50,7 @@ fn without_setting(settings: &Settings, dir: &Path, target: Target) -> Option<(S
     let own_default = format!("{}.etcd", settings.get("name").unwrap_or("default"));
     let (severity, default, origin) = if settings.list.iter().any(|setting| setting.is_key()) {
         (Severity::Warning, own_default.as_str(), "the default")
-    } else if has(Form::Flag) {
+    } else if has(Form::Flag) && !settings.has_daemon_args {
         // The same command line gives etch and etcd the same directory, wherever it is set.
         (Severity::Note, own_default.as_str(), "the default, unless a variable sets another")
     } else if target == Target::Etch {
@@ -89,6 +89,7 @@ mod tests {
             ("ETCD_DATA_DIR=./a", "/srv/a", Etcd(5), None),
             ("etcd --data-dir ${DIR}", "/srv/a", Etcd(5), Some(Note)),
             ("etcd --name m1", "/srv/a", Etcd(5), Some(Note)),
+            ("DAEMON_ARGS=\"--max-wals=3\"", "/var/lib/etcd", Etcd(5), Some(Warning)),
             ("name: m1", "/srv/a", Etcd(5), Some(Warning)),
             ("name: m1", "/srv/m1.etcd", Etcd(5), None),
         ] {

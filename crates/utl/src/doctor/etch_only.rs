@@ -1,7 +1,7 @@
 //! Checks for settings that work only with etch: its own flags, forms of values that etcd refuses,
 //! and settings that etcd needs once etch's own flags are gone.
 
-use etch_config::in_etcd::{self, KeyType};
+use etch_config::in_etcd::{self, KeyType, Successor};
 use etch_yaml::scalar;
 
 use super::finding::Severity::{Error, Warning};
@@ -66,6 +66,37 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     }
     missing(settings, &etcds, out);
     out.extend(compaction_without_mode(settings, &etcds));
+    out.extend(settings.list.iter().filter_map(|old| both_names(settings, old, &etcds)));
+    if let Some(token) = settings.find("auth-token").filter(|token| token.value.contains("=EdDSA"))
+    {
+        let what = format!("{} has the sign method EdDSA", token.place());
+        out.push(Finding::new("sign-method", what, "use ES256 with new keys").on(
+            &etcds,
+            |target| {
+                (target.minor() < 6).then_some((Error, "does not start: the method is unknown"))
+            },
+        ));
+    }
+}
+
+/// Returns the finding for an experimental flag whose successor is set too. Only etcd 3.6 has both.
+fn both_names(settings: &Settings, old: &Setting, etcds: &[Target]) -> Option<Finding> {
+    let new = match in_etcd::successor(&old.name)? {
+        Successor::Flag(name) => settings.find(name)?,
+        Successor::Gate(gate) => settings
+            .find("feature-gates")
+            .filter(|gates| gates.value.contains(&format!("{gate}=")))?,
+    };
+    let what = format!("{} sets the same as {}", old.place(), new.shown());
+    Some(Finding::new("both-names", what, format!("remove {}", old.shown())).on(etcds, |target| {
+        (target.minor() == 6).then_some((Error, "does not start: only one of them may be set"))
+    }))
+}
+
+/// Whether a URL in `urls` has brackets around a host that is not an IPv6 address.
+fn has_needless_brackets(urls: &str) -> bool {
+    let mut hosts = urls.split("://[").skip(1).filter_map(|rest| rest.split_once(']'));
+    hosts.any(|(host, _)| !host.contains(':'))
 }
 
 fn loss(flag: &str) -> Option<&'static str> {
@@ -112,6 +143,10 @@ fn refused_value(setting: &Setting) -> Option<(&'static str, &'static str)> {
     let is_number = scalar::integer(value).is_some();
     if SIZES.contains(&setting.name.as_str()) && !is_number && scalar::size(value).is_some() {
         return Some(("size-unit", "write a number without a unit"));
+    }
+    let has_urls = setting.name.ends_with("-urls") || setting.name == "initial-cluster";
+    if has_urls && has_needless_brackets(value) {
+        return Some(("url-brackets", "write brackets only around an IPv6 address"));
     }
     let Form::Key(shape) = setting.form else { return None };
     let is_switch = scalar::boolean(value).is_some()

@@ -243,14 +243,14 @@ mod tests {
     fn a_key_is_replaced_by_a_key() {
         let setting = Setting { name: "discovery".into(), value: "u".into(), line: 1, form: KEY };
         let mut out = Vec::new();
-        look(&Settings { list: vec![setting], is_given: true }, &[Target::Etch], &mut out);
+        look(&Settings { list: vec![setting], ..Settings::default() }, &[Target::Etch], &mut out);
         assert_eq!(out[0].action, "use the key discovery-config");
     }
 
     fn codes(form: Form, name: &str, value: &str, target: Target) -> Vec<(&'static str, Severity)> {
         let setting = Setting { name: name.into(), value: value.into(), line: 1, form };
         let mut out = Vec::new();
-        look(&Settings { list: vec![setting], is_given: true }, &[target], &mut out);
+        look(&Settings { list: vec![setting], ..Settings::default() }, &[target], &mut out);
         out.iter().filter_map(|f| Some((f.code, f.severity()?))).collect()
     }
 

@@ -84,6 +84,8 @@ pub struct Settings {
     pub list: Vec<Setting>,
     /// Whether a file was given. A file without settings leaves all of them at their defaults.
     pub is_given: bool,
+    /// Whether the file sets `DAEMON_ARGS`, whose flags only Debian's service passes to etcd.
+    pub has_daemon_args: bool,
 }
 
 impl Settings {
@@ -107,12 +109,14 @@ impl Settings {
         if let Ok(Value::Keys(keys)) = root.as_ref().map(|root| &root.value)
             && !keys.iter().any(|(key, _)| OTHERS.contains(&key.text.as_str()))
         {
-            return Ok(Self { list: flatten("", keys), is_given: true });
+            return Ok(Self { list: flatten("", keys), is_given: true, has_daemon_args: false });
         }
         let list = scan(&text);
+        let has_daemon_args =
+            text.lines().any(|line| line.trim_start().starts_with("DAEMON_ARGS="));
         match (list.is_empty(), root.map(|root| matches!(root.value, Value::Null))) {
             // An empty file is valid: it leaves all settings at their defaults.
-            (false, _) | (true, Ok(true)) => Ok(Self { list, is_given: true }),
+            (false, _) | (true, Ok(true)) => Ok(Self { list, is_given: true, has_daemon_args }),
             (true, Err(why)) => Err(why),
             (true, Ok(false)) => Err(anyhow!(": the file has no setting of etcd")),
         }
