@@ -279,15 +279,16 @@ impl<T: Caller> Node<T> {
 
     /// Drops the queued proposals whose calls have ended, and ends the calls whose timeout has passed.
     pub(crate) fn expire_proposals(&mut self) {
+        // At a relay, the wait for room in the window is a part of the transfer. A pause of this process for an
+        // election timeout still counts as lateness.
+        let elapsed_ms = self.proposals.tick(self.now_ms);
+        let is_waiting = self.follower.as_ref().is_some_and(|follower| !follower.has_room());
+        if is_waiting && self.can_forward() && elapsed_ms < self.config.election_ms {
+            self.proposals.add_transfer_time(elapsed_ms);
+        }
         let mut proposals = mem::take(&mut self.proposals);
         proposals.retain(|origin| self.retain(origin));
         self.proposals = proposals;
-        // At a relay, the wait for room in the window is a part of the transfer. The time is counted in ticks, so
-        // that a pause of this process still counts as lateness.
-        if self.follower.as_ref().is_some_and(|follower| !follower.has_room()) && self.can_forward()
-        {
-            self.proposals.add_transfer_time(self.config.heartbeat_ms);
-        }
         let now = self.now_ms;
         let timeout_ms = self.config.request_timeout_ms;
         let mut late = Vec::new();

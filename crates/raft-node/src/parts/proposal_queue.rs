@@ -80,6 +80,8 @@ impl ForwardedBytes {
 pub(crate) struct ProposalQueue {
     queue: VecDeque<Queued>,
     forwarded: ForwardedBytes,
+    /// The time of the last call of [`ProposalQueue::tick`].
+    ticked_ms: u64,
 }
 
 impl ProposalQueue {
@@ -99,6 +101,11 @@ impl ProposalQueue {
     /// Bytes of the queued proposals of the replica on `link`.
     pub fn bytes_of_link(&self, link: u64) -> usize {
         self.forwarded.by_link.get(&link).copied().unwrap_or(0)
+    }
+
+    /// Returns the time since the previous call.
+    pub fn tick(&mut self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(std::mem::replace(&mut self.ticked_ms, now_ms))
     }
 
     /// Adds to the [`Arrival::transfer_ms`] of all forwarded proposals.

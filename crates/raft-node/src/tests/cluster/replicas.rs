@@ -238,6 +238,18 @@ fn a_relay_keeps_a_proposal_that_waits_for_its_window_and_confirms_it_when_it_le
 }
 
 #[test]
+fn short_pauses_of_a_relay_do_not_add_up_to_lateness() {
+    let mut relay = Relay::with_full_window();
+    relay.propose(0);
+    for _ in 0..8 {
+        relay.0.now_ms += 300;
+        relay.wait(100, 5);
+    }
+    relay.open_window();
+    assert_eq!((relay.sent(), relay.0.reported_drops()), ((1, 1), Vec::new()));
+}
+
+#[test]
 fn a_proposal_keeps_its_age_when_a_relay_forwards_it() {
     let mut relay = Relay::with_full_window();
     let sent_ms = relay.0.now_ms;
