@@ -340,7 +340,7 @@ impl Call {
     }
 
     /// Declares that the response is a large download, so that its window need not grow gradually.
-    /// Do not use this method for a call that stays open: the connection has only a few such windows.
+    /// Do not use this method for a call that stays open: the process has only a few such windows.
     pub fn expect_download(&self) {
         self.expect(usize::MAX);
     }

@@ -3,6 +3,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::rc::Rc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 use std::time::Instant;
 
@@ -26,10 +28,12 @@ pub(super) const WINDOW_MIN: usize = 256 << 10;
 /// The size in bytes up to which a stream's receive window grows, unless a single message needs
 /// more. Linux's default send buffer allows no more than this in one round trip.
 pub(super) const WINDOW_MAX: usize = 4 << 20;
-/// The total size of the windows that a connection opens at once for large responses, before their
+/// The total size of the windows that a process opens at once for large responses, before their
 /// readers have consumed anything. The windows of further responses grow gradually, so that a crowd
 /// of slow readers does not cost `WINDOW_MAX` each.
 pub(super) const ADVANCES_MAX: usize = 8 * WINDOW_MAX;
+/// The part of [`ADVANCES_MAX`] that no stream has.
+static ADVANCES_LEFT: AtomicUsize = AtomicUsize::new(ADVANCES_MAX);
 /// No further HEADERS or DATA frames are encoded while this many bytes are waiting to be written to
 /// the socket.
 const OUTPUT_MAX: usize = 128 << 10;
@@ -147,8 +151,8 @@ pub(super) struct State {
     pub(super) activity: u64,
     /// Received bytes that have not been returned to the connection's window.
     pub(super) received: u32,
-    /// The part of [`ADVANCES_MAX`] that no stream has.
-    advances_left: usize,
+    /// [`ADVANCES_LEFT`], unless a test has a budget of its own.
+    pub(super) advances_left: &'static AtomicUsize,
     pub(super) responses: Responses,
     /// A header block that awaits a CONTINUATION frame.
     pub(super) partial: Option<(FrameHead, Vec<u8>)>,
@@ -180,7 +184,7 @@ impl State {
             has_settings: false,
             activity: 0,
             received: 0,
-            advances_left: ADVANCES_MAX,
+            advances_left: &ADVANCES_LEFT,
             responses: Responses::new(),
             partial: None,
             pongs: 0,
@@ -258,7 +262,9 @@ impl State {
 
     pub(super) fn remove(&mut self, slot: usize) {
         let Some(stream) = self.slots[slot].take() else { return };
-        self.advances_left += stream.advance;
+        if stream.advance > 0 {
+            self.advances_left.fetch_add(stream.advance, Relaxed);
+        }
         if !stream.is_queued {
             self.free.push(slot);
         }
@@ -298,8 +304,10 @@ impl State {
         if stream.end.is_some() || stream.id == 0 {
             return;
         }
-        let advance = (stream.expected.min(WINDOW_MAX) - stream.advance).min(self.advances_left);
-        self.advances_left -= advance;
+        let wanted = stream.expected.min(WINDOW_MAX).saturating_sub(stream.advance);
+        let take = |left: usize| (wanted.min(left) > 0).then(|| left.saturating_sub(wanted));
+        let left = self.advances_left.fetch_update(Relaxed, Relaxed, take);
+        let advance = left.map_or(0, |left| wanted.min(left));
         stream.advance += advance;
         let usual = (stream.taken / 4).clamp(WINDOW_MIN, WINDOW_MAX).max(stream.advance);
         let granted = stream.inbox.len() + stream.receive_window;

@@ -24,6 +24,7 @@ struct Bench {
 impl Bench {
     fn new() -> Self {
         let mut state = State::new(Common::new("member", false));
+        state.advances_left = Box::leak(Box::new(ADVANCES_MAX.into()));
         assert!(state.out.take().starts_with(PREFACE));
         Self { channel: Channel(Rc::new(RefCell::new(state))), streams: Vec::new() }
     }

@@ -163,7 +163,9 @@ fn seeds() -> Vec<Vec<u8>> {
     let large = send(0, 0, 1, b"\0\0\x05\0\0");
     seed(&[&[UNARY, 0], &head, &small, &[FILL, 0, 1, 2], &ok(1)], &[Ok(32 << 10)]);
     seed(&[&[STREAM, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[Ok(320 << 10)]);
-    seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[lost]);
+    seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[Ok(320 << 10)]);
+    // The server exceeds the window.
+    seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 40], &ok(1)], &[lost]);
 
     // PING in two reads, RST_STREAM and GOAWAY.
     let mut ping = Vec::new();
