@@ -200,7 +200,9 @@ fn under_a_memory_limit_forwarded_proposals_and_waiting_appends_are_bounded_in_b
     let follower = &mut cluster.members[2].node;
     follower.memory = MemoryShares(1);
     follower.config.tail_bytes = 0;
-    follower.queue_for_apply(vec![raft::eraftpb::Entry { data: "x".into(), ..Default::default() }]);
+    let index = follower.applier.queued_to() + 1;
+    let entry = raft::eraftpb::Entry { index, data: "x".into(), ..Default::default() };
+    follower.queue_for_apply(vec![entry]);
     (0..50).for_each(|_| follower.step(append.clone()).expect("a valid append"));
     assert_eq!(follower.appends.len(), 8);
 }
