@@ -37,6 +37,8 @@ pub(super) struct Keeper {
     /// When the endpoint counts as silent, unless it answers a renewal first. Unlike the timeout of a
     /// renewal, this time does not start again when the stream breaks.
     silent_at: Option<Instant>,
+    /// Whether the client has only one endpoint, and so cannot choose the member for a repetition.
+    pub has_one_endpoint: bool,
 }
 
 /// The actions that the renewal task must take now.
@@ -127,7 +129,7 @@ impl Keeper {
                 out.stuck = true;
                 // A load balancer can send the next renewal to the failed member too. Half of the
                 // remaining time is therefore kept for further attempts.
-                if kept.answered {
+                if kept.answered && self.has_one_endpoint {
                     let timeout = kept.response_timeout;
                     kept.response_timeout = (timeout / 2).max(timeout.min(REPEAT_TIMEOUT_MIN));
                 }
@@ -316,8 +318,23 @@ mod tests {
     }
 
     #[test]
-    fn a_stuck_renewal_is_repeated_three_times_before_the_lease_ends() {
+    fn a_repetition_on_another_endpoint_may_take_the_remaining_time() {
         let mut keeper = Keeper::default();
+        let t = Instant::now();
+        let slot = Slot::new();
+        keeper.add(7, &slot, t, 6 * S);
+        keeper.due(t);
+        keeper.answer(alive(7, 12), t, 0.0);
+        assert_eq!(keeper.due(t + 4 * S), ask(&[7]));
+        assert!(keeper.due(t + 8 * S).stuck);
+        keeper.on_broken(t + 8 * S);
+        assert_eq!(keeper.due(t + 8 * S), ask(&[7]));
+        assert_eq!(keeper.next(), Some(t + 12 * S));
+    }
+
+    #[test]
+    fn a_stuck_renewal_is_repeated_three_times_on_the_only_endpoint() {
+        let mut keeper = Keeper { has_one_endpoint: true, ..Keeper::default() };
         let t = Instant::now();
         let slot = Slot::new();
         keeper.add(7, &slot, t, 6 * S);

@@ -160,10 +160,12 @@ impl Task {
 
     fn due(&mut self) {
         let now = Instant::now();
+        let endpoints = self.core.balancer.endpoints();
+        self.keeper.has_one_endpoint = endpoints.len() == 1;
         let due = self.keeper.due(now);
         if due.is_overdue
             && self.redial.is_none()
-            && let [only] = &*self.core.balancer.endpoints()
+            && let [only] = &*endpoints
         {
             let endpoint = only.clone();
             self.redial = Some(Box::pin(async move { endpoint.redial().await }));
