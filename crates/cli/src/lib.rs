@@ -28,7 +28,7 @@ mod tests;
 
 pub use command::{Args, Command, Failure, Group, Matches, Program};
 pub use flag::{Flag, Value, flag_usages};
-pub use out::{print, print_large, print_line};
+pub use out::{finish_large, print, print_large, print_line};
 pub use run::run;
 pub use streams::Streams;
 pub use suggest::nearest;

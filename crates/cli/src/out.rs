@@ -14,6 +14,13 @@ use etch_piecewise::Piecewise;
 /// The exit status when standard output is closed: the status that a shell reports after SIGPIPE.
 const PIPE_CLOSED: u8 = 141;
 
+/// Standard output, if it is a regular file.
+static FILE: LazyLock<Option<(File, Piecewise)>> = LazyLock::new(|| {
+    let file = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
+    // Lossy: an output of unknown kind is written like a pipe.
+    file.metadata().ok()?.is_file().then(|| (file, Piecewise::default()))
+});
+
 /// Writes to standard output.
 ///
 /// # Errors
@@ -31,15 +38,19 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
 ///
 /// The same as for [`print`].
 pub fn print_large(bytes: &[u8]) -> Result<(), Failure> {
-    static FILE: LazyLock<Option<(File, Piecewise)>> = LazyLock::new(|| {
-        let file = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
-        // Lossy: an output of unknown kind is written like a pipe.
-        file.metadata().ok()?.is_file().then(|| (file, Piecewise::default()))
-    });
     match &*FILE {
         Some((file, writer)) => writer.write_all(file, bytes).map_err(failure),
         None => print(bytes),
     }
+}
+
+/// Ends an output that was written with [`print_large`]. Nothing may be printed afterwards.
+///
+/// # Errors
+///
+/// Fails if standard output is a file in a mounted bucket, and its upload fails.
+pub fn finish_large() -> Result<(), Failure> {
+    FILE.as_ref().map_or(Ok(()), |(file, writer)| writer.finish(file).map_err(failure))
 }
 
 fn failure(error: io::Error) -> Failure {

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, stdout};
 
 use etch_cli::progress::Progress;
-use etch_cli::{Command, Failure, Flag, Matches, print, print_large};
+use etch_cli::{Command, Failure, Flag, Matches, finish_large, print, print_large};
 use etch_values::export;
 
 use crate::connect::Ctl;
@@ -78,6 +78,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         ));
     }
     print(export::trailer(count).as_bytes())?;
+    finish_large()?;
     eprintln!("Exported {count} key(s) at revision {revision}.");
     Ok(())
 }

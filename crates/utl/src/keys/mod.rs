@@ -12,7 +12,7 @@ use etch_api::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use etch_api::pb::mvccpb::KeyValue;
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
-use etch_cli::{Args, Command, Failure, Flag, Matches, print, print_large};
+use etch_cli::{Args, Command, Failure, Flag, Matches, finish_large, print, print_large};
 use etch_state::State;
 use etch_state::mvcc::Paging;
 use etch_values::{View, export};
@@ -110,6 +110,7 @@ fn export(matches: &Matches) -> Result<(), Failure> {
     })?;
     drop(progress);
     print(export::trailer(count).as_bytes())?;
+    finish_large()?;
     eprintln!("Exported {count} key(s) at revision {revision}.");
     Ok(())
 }
