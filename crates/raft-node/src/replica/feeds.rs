@@ -298,6 +298,7 @@ impl<T: Caller> Node<T> {
                 applied: self.view.applied(),
                 connected_ms,
                 has_only_recent_etch: self.view.has_only_recent_etch(),
+                allows_transfer_time: true,
                 ..Heartbeat::default()
             }
         });

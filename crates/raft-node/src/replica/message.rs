@@ -110,6 +110,8 @@ pub struct Heartbeat {
     pub proposal_term: Option<u64>,
     /// Whether every member is known to run etch 0.3.0 or later.
     pub has_only_recent_etch: bool,
+    /// Whether this source excludes the time in transfer from lateness, as etch 0.6.0 does.
+    pub allows_transfer_time: bool,
     /// The applied index of the cluster member at the start of the replication chain.
     pub applied: u64,
     /// How often the source has found the replica's digest equal to its own.
