@@ -78,6 +78,7 @@ impl Archive {
             watcher.step(Step::Hashed(read as u64))?;
         }
         file.write_at(&sum.bytes(), size).map_err(&local)?;
+        file.finish().map_err(&local)?;
         temporary.keep();
         Ok(Restored { mark, raised })
     }

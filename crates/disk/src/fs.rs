@@ -77,6 +77,11 @@ pub trait File: Send + Sync {
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes what was written durable, with the length needed to read it back (fdatasync).
     fn sync(&self) -> io::Result<()>;
+    /// Returns the error that closing the file would report, such as the failed upload of a mounted
+    /// bucket. A sync includes this check, unless the disk ignores syncs.
+    fn finish(&self) -> io::Result<()> {
+        Ok(())
+    }
     /// Drops a synced range from the page cache. This is only a hint, and a no-op on some systems.
     fn evict(&self, _bytes: Range<u64>) {}
     /// Length in bytes.

@@ -196,6 +196,10 @@ impl File for RealFile {
             return Ok(());
         }
         self.file.sync_data()?;
+        self.finish()
+    }
+
+    fn finish(&self) -> io::Result<()> {
         self.piecewise.as_ref().map_or(Ok(()), |piecewise| piecewise.finish(&self.file))
     }
 
