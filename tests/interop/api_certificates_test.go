@@ -144,6 +144,12 @@ func certificateTable(t testing.TB, usage, other x509.ExtKeyUsage) ([]certificat
 			policies(54, 2, 1, 0)(c)
 			c.ExtraExtensions = append(c.ExtraExtensions, pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 36}, Value: []byte{0x30, 3, 0x80, 1, 0}})
 		}), "x")},
+		{name: "a mapping of anyPolicy beside a critical inhibitAnyPolicy", shown: through(issue(t, root, "middle", func(c *x509.Certificate) {
+			policies(54, 2, 1, 0)(c)
+			c.ExtraExtensions = append(c.ExtraExtensions,
+				pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 32}, Value: []byte{0x30, 7, 0x30, 5, 6, 3, 42, 3, 4}},
+				pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 33}, Value: []byte{0x30, 13, 0x30, 11, 6, 4, 0x55, 0x1d, 0x20, 0, 6, 3, 42, 3, 5}})
+		}), "x")},
 		{name: "requireExplicitPolicy 1", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 1)), "x")},
 		{name: "requireExplicitPolicy beyond the chain", shown: through(issue(t, root, "middle", policies(36, 0x30, 3, 0x80, 1, 2)), "x")},
 		{name: "from an authority", shown: plain},

@@ -123,6 +123,8 @@ pub(crate) struct Certificate<'a> {
     pub explicit_policy_after: Option<u32>,
     /// Whether `policyConstraints`, `policyMappings` or `inhibitAnyPolicy` is critical.
     pub has_critical_policy: bool,
+    /// Whether `policyMappings` maps from or to `anyPolicy`, which RFC 5280 forbids.
+    pub maps_any_policy: bool,
     /// Whether the certificate has an unsupported critical extension.
     pub has_unknown_critical: bool,
     signature: Signature<'a>,
@@ -170,6 +172,7 @@ impl<'a> Certificate<'a> {
             constraints: None,
             explicit_policy_after: None,
             has_critical_policy: false,
+            maps_any_policy: false,
             has_unknown_critical: false,
             signature: Signature::of(der).ok_or(X509Error::MalformedSignature)?,
         };
@@ -213,14 +216,13 @@ impl<'a> Certificate<'a> {
                     self.explicit_policy_after = constraints.require_explicit_policy;
                     self.has_critical_policy |= extension.critical;
                 }
-                // RFC 5280 forbids mapping from or to `anyPolicy`.
                 ParsedExtension::PolicyMappings(policies) => {
                     self.has_critical_policy |= extension.critical;
-                    self.has_unknown_critical |= extension.critical
-                        && policies.mappings.iter().any(|mapping| {
-                            mapping.issuer_domain_policy == ANY_POLICY
-                                || mapping.subject_domain_policy == ANY_POLICY
-                        });
+                    self.maps_any_policy = policies.mappings.iter().any(|mapping| {
+                        mapping.issuer_domain_policy == ANY_POLICY
+                            || mapping.subject_domain_policy == ANY_POLICY
+                    });
+                    self.has_unknown_critical |= extension.critical && self.maps_any_policy;
                 }
                 ParsedExtension::InhibitAnyPolicy(_) => {
                     self.has_critical_policy |= extension.critical

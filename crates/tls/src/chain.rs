@@ -206,6 +206,12 @@ impl<'s> Search<'s> {
                     Anchor::of(cert).name()
                 )));
             }
+            if is_strict && cert.maps_any_policy {
+                let name = Anchor::of(cert).name();
+                return Err(invalid(format!(
+                    "the extension policyMappings of {name:?} maps anyPolicy"
+                )));
+            }
         }
         let authorities = chain.iter().copied().skip(1).chain([root]).enumerate();
         for (below, authority) in authorities {

@@ -33,6 +33,7 @@ enum Fault {
     FirstLine,
     NoBegin,
     NoEnd,
+    Pkcs7,
 }
 
 impl Skipped<'_> {
@@ -55,6 +56,7 @@ impl fmt::Display for Skipped<'_> {
             Fault::FirstLine => write!(f, "the whole line must be -----BEGIN {label}-----"),
             Fault::NoBegin => write!(f, "the line -----BEGIN {label}----- is missing"),
             Fault::NoEnd => write!(f, "the line -----END {label}----- is missing"),
+            Fault::Pkcs7 => f.write_str("convert it with openssl pkcs7 -print_certs"),
         }
     }
 }
@@ -79,9 +81,10 @@ pub(crate) fn skipped<'t>(pem: Named<'t>, label: &'static str) -> Vec<Skipped<'t
             report(begun, Fault::NoEnd);
         }
         let is_end = line.starts_with(&end) && open.take().is_some();
-        if line.starts_with(&end) && !std::mem::take(&mut is_reported) && !is_end {
+        if line.starts_with(&end) && !is_reported && !is_end {
             report(number, Fault::NoBegin);
         }
+        is_reported &= !line.contains("-----END");
         if line.trim_end_matches(' ') == begin {
             (open, is_reported) = (Some(number), false);
         } else if mentions_begin(line, label) {
@@ -96,6 +99,8 @@ pub(crate) fn skipped<'t>(pem: Named<'t>, label: &'static str) -> Vec<Skipped<'t
             };
             report(number, fault);
             is_reported = true;
+        } else if label == CERTIFICATE && line.contains("-----BEGIN PKCS7") {
+            report(number, Fault::Pkcs7);
         }
         is_first &= !is_end;
     }
@@ -105,7 +110,7 @@ pub(crate) fn skipped<'t>(pem: Named<'t>, label: &'static str) -> Vec<Skipped<'t
 /// Whether a line has the words that begin a block with this label, also in UTF-16 or with
 /// OpenSSL's other labels for certificates.
 fn mentions_begin(line: &str, label: &str) -> bool {
-    line.replace('\0', "").split("BEGIN ").skip(1).any(|words| {
+    line.replace('\0', "").replace('\u{a0}', " ").split("BEGIN ").skip(1).any(|words| {
         let rest = ["", "TRUSTED ", "X509 "]
             .iter()
             .find_map(|prefix| words.strip_prefix(prefix)?.strip_prefix(label));
@@ -177,6 +182,13 @@ mod tests {
             (format!("{BLOCK}\n{}", other("TRUSTED CERTIFICATE")), 2, vec![(4, Fault::FirstLine)]),
             (format!("-----BEGIN CERTIFICATE-----\nQUJD\n{BLOCK}"), 2, vec![(1, Fault::NoEnd)]),
             (format!("{BLOCK}\nQUJD\n-----END CERTIFICATE-----"), 2, vec![(5, Fault::NoBegin)]),
+            (format!("{BLOCK}\n{}", other("PKCS7")), 2, vec![(4, Fault::Pkcs7)]),
+            (BLOCK.replace(' ', "\u{a0}"), 1, vec![(1, Fault::FirstLine)]),
+            (
+                format!(" {}\nQUJD\n-----END CERTIFICATE-----", BLOCK.replace('\n', "\n ")),
+                2,
+                vec![(1, Fault::FirstLine), (5, Fault::NoBegin)],
+            ),
         ] {
             let found = skipped(Named { name: "f", text: text.as_bytes() }, CERTIFICATE);
             assert_eq!(Vec::from_iter(found.iter().map(|s| (s.line, s.fault))), want, "{text}");
