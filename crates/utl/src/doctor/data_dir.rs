@@ -16,6 +16,7 @@ pub fn look(
     targets: &[Target],
     out: &mut Vec<Finding>,
 ) {
+    out.extend(daemon_args(settings, targets));
     if let Some(file) = settings.find("config-file").filter(|file| !file.is_key()) {
         let what = format!("{} names the file {}, which was not checked", file.place(), file.value);
         let finding = Finding::new("other-file", what, "give that file as --config-file");
@@ -26,6 +27,28 @@ pub fn look(
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
         out.push(data_dir(settings, &dir, targets));
     }
+}
+
+/// Reports the flags in `DAEMON_ARGS`, which can name the data directory. etch's service ignores
+/// them, and etcd refuses a flag that is also set as a variable.
+fn daemon_args(settings: &Settings, targets: &[Target]) -> Option<Finding> {
+    let of_form = |form| settings.list.iter().filter(move |setting| setting.form == form);
+    let first = of_form(Form::Flag).next().filter(|_| settings.has_daemon_args)?;
+    let has_conflict = of_form(Form::Flag).any(|flag| {
+        of_form(Form::Variable).any(|other| other.name == flag.name && !other.value.is_empty())
+    });
+    let what = format!("{} is in DAEMON_ARGS", first.place());
+    let finding =
+        Finding::new("daemon-args", what, "write its flags as variables, and delete DAEMON_ARGS");
+    Some(finding.on(targets, |target| {
+        match target {
+            Target::Etch => {
+                Some((Severity::Warning, "ignores DAEMON_ARGS when it runs as a service"))
+            }
+            Target::Etcd(_) => has_conflict
+                .then_some((Severity::Error, "does not start, because a flag is also a variable")),
+        }
+    }))
 }
 
 fn data_dir(settings: &Settings, dir: &Path, targets: &[Target]) -> Finding {
@@ -73,6 +96,21 @@ fn is_same(path: &str, dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn flags_in_daemon_args_are_reported() {
+        let flag = "DAEMON_ARGS=\"--max-wals=3\"";
+        for (text, target, severity) in [
+            (flag, Target::Etch, Some(Severity::Warning)),
+            (flag, Target::Etcd(5), None),
+            (&format!("{flag}\nETCD_MAX_WALS=3"), Target::Etcd(5), Some(Severity::Error)),
+            ("DAEMON_ARGS=\"\"\nETCD_MAX_WALS=3", Target::Etch, None),
+            ("etcd --max-wals=3", Target::Etch, None),
+        ] {
+            let finding = daemon_args(&Settings::parse(text.as_bytes()).unwrap(), &[target]);
+            assert_eq!(finding.and_then(|found| found.severity()), severity, "{text}, {target}");
+        }
+    }
 
     #[test]
     fn settings_that_lead_to_another_directory_are_reported() {

@@ -83,9 +83,9 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
 fn both_names(settings: &Settings, old: &Setting, etcds: &[Target]) -> Option<Finding> {
     let new = match in_etcd::successor(&old.name)? {
         Successor::Flag(name) => settings.find(name)?,
-        Successor::Gate(gate) => settings
-            .find("feature-gates")
-            .filter(|gates| gates.value.contains(&format!("{gate}=")))?,
+        Successor::Gate(gate) => {
+            settings.find("feature-gates").filter(|gates| gates.value.contains(gate))?
+        }
     };
     let what = format!("{} sets the same as {}", old.place(), new.shown());
     Some(Finding::new("both-names", what, format!("remove {}", old.shown())).on(etcds, |target| {

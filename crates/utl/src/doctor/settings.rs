@@ -246,6 +246,9 @@ fn words(line: &str) -> Vec<String> {
             Some(open) if c == open => quote = None,
             Some(_) => word.push(c),
             None if is_quote(c) => quote = Some(c),
+            // These brackets enclose a URL's host, not a list.
+            None if c == '[' && word.ends_with("://") => word.push(c),
+            None if c == ']' && word.rfind('[') > word.rfind(']') => word.push(c),
             None if c.is_whitespace() || "[]".contains(c) => out.push(std::mem::take(&mut word)),
             // This comma separates list items. Other commas are part of a value.
             None if c == ',' && (is_quote(before) || is_quote(next) || next == '-') => {
