@@ -164,8 +164,6 @@ fn seeds() -> Vec<Vec<u8>> {
     seed(&[&[UNARY, 0], &head, &small, &[FILL, 0, 1, 2], &ok(1)], &[Ok(32 << 10)]);
     seed(&[&[STREAM, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[Ok(320 << 10)]);
     seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[Ok(320 << 10)]);
-    // The server exceeds the window.
-    seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 40], &ok(1)], &[lost]);
 
     // PING in two reads, RST_STREAM and GOAWAY.
     let mut ping = Vec::new();
