@@ -212,6 +212,7 @@ func TestFrames(t *testing.T) {
 			member, front := start(t)
 			writer := newClient(t, member)
 			for _, habit := range frameHabits {
+				t.Log(habit.name)
 				c := &frameClient{newFoe(t, front), t, writer, map[uint32]*framedCall{}}
 				if got := habit.run(c); got != habit.want {
 					t.Errorf("%s: got %q, want %q", habit.name, got, habit.want)
