@@ -1,6 +1,6 @@
 package interop
 
-// `snapshot save` and `backup` on shares and mounted buckets, beside other saves, and from a member with little room.
+// `snapshot save`, `backup` and `export` on shares and mounted buckets, beside other saves, and from a member with little room.
 
 import (
 	"fmt"
@@ -69,6 +69,26 @@ func TestSaveFailsIfTheUploadFails(t *testing.T) {
 	}
 	if files := filesIn(t, dir); len(files) != 1 {
 		t.Error(files)
+	}
+}
+
+// A shell that redirects the output to a mounted bucket ignores the error of the last close.
+func TestExportFailsIfTheUploadFails(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	putAll(t, newClient(t, s), "key=value")
+	export := func(options ...string) error {
+		out := ok[*os.File](t)(os.Create(filepath.Join(t.TempDir(), "keys.json")))
+		defer out.Close()
+		strace := []string{"-o", os.DevNull, "-P", out.Name(), "-e", "trace=close,fstatfs", reportFUSE}
+		line := []string{programs["etch"], "ctl", "export", "key"}
+		cmd := exec.Command(installed(t, "strace"), slices.Concat(strace, options, line)...)
+		cmd.Stdout, cmd.Env = out, fileCommand(t, s, "").Env
+		return cmd.Run()
+	}
+	fine(t, export())
+	if export("--inject=close:error=EIO") == nil {
+		t.Error("the export succeeds")
 	}
 }
 
