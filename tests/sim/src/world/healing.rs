@@ -215,6 +215,8 @@ impl World {
                     return Some("a client waits for an answer".into());
                 }
                 self.probe.client = Some(client);
+                // A scenario can have a timeout that is shorter than a healthy write.
+                self.params.patience = self.params.patience.max(50 * MS);
                 client
             }
         };
