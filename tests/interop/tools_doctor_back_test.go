@@ -16,10 +16,11 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// runLatest starts three members of etch, and waits until their data has the version 3.7.
+// runLatest starts three members of etch, and waits until they have applied the version 3.7. The members write that
+// version and later changes to their databases only on request, or when they stop cleanly.
 func runLatest(t *testing.T) *cluster {
 	// The long timeout keeps a leader without followers in office until it has logged a request.
-	c := runCluster(t, []string{"etch", "etch", "etch"}, "--election-timeout=3000")
+	c := runCluster(t, []string{"etch", "etch", "etch"}, "--election-timeout=3000", "--backend-batch-interval=1h")
 	c.awaitLatest(t)
 	return c
 }
@@ -54,6 +55,10 @@ func TestDoctorLowersStoppedCluster(t *testing.T) {
 			t.Parallel()
 			oldEtcd(t, r.release)
 			c := runLatest(t)
+			for _, s := range c.members {
+				// A defragmentation writes the version to the database.
+				ok[*clientv3.DefragmentResponse](t)(newClient(t, s).Defragment(timeout(), s.own()))
+			}
 			c.lead(t, 2)
 			client := newClient(t, c.members[2])
 			lease := ok[*clientv3.LeaseGrantResponse](t)(client.Grant(timeout(), 1000)).ID
@@ -83,29 +88,15 @@ func TestDoctorLowersStoppedCluster(t *testing.T) {
 	}
 }
 
-// TestDoctorWaitsForVersionChange follows the advice for a member whose log has an unapplied downgrade, after the other
-// members have been repaired.
+// TestDoctorWaitsForVersionChange follows the advice for a member that was killed before its database had the cluster
+// version, after the other members have been repaired.
 func TestDoctorWaitsForVersionChange(t *testing.T) {
 	t.Parallel()
 	oldEtcd(t, "3.5")
 	c := runLatest(t)
 	putAll(t, c.client(t), "before=the repair")
-	for _, s := range c.members {
-		s.Stop(t, syscall.SIGTERM)
-	}
 	last := c.members[2]
-	// This member does not write its database before the kill.
-	last.Env = []string{"ETCD_BACKEND_BATCH_INTERVAL=1h"}
-	c.start(t)
-	until(t, "a downgrade begins", func() error {
-		_, err := newClient(t, last).Downgrade(timeout(), clientv3.DowngradeEnable, "3.6")
-		return err
-	})
 	last.Stop(t, syscall.SIGKILL)
-	last.Env = nil
-	for _, s := range c.members[:2] {
-		awaitStatus(t, connect(t, s), func(s *pb.StatusResponse) bool { return s.StorageVersion == "3.6.0" })
-	}
 	for _, s := range c.members[:2] {
 		s.Stop(t, syscall.SIGTERM)
 		doctor(t, s.Dir, "--target=3.5", "--repair", "--yes")
