@@ -245,6 +245,16 @@ mod tests {
         DueActions { ask: ids.to_vec(), ..DueActions::default() }
     }
 
+    /// Returns a keeper that has sent the first renewal of lease 7, the time of that request, and the lease's holder.
+    fn with_first_request() -> (Keeper, Instant, Arc<Slot>) {
+        let mut keeper = Keeper::default();
+        let t = Instant::now();
+        let slot = Slot::new();
+        keeper.add(7, &slot, t, 6 * S);
+        keeper.due(t);
+        (keeper, t, slot)
+    }
+
     #[test]
     fn the_pace_is_a_third_of_the_ttl_and_requests_do_not_pile_up() {
         let mut keeper = Keeper::default();
@@ -298,11 +308,7 @@ mod tests {
 
     #[test]
     fn silence_is_noticed_and_the_deadline_counts_from_when_we_asked() {
-        let mut keeper = Keeper::default();
-        let t = Instant::now();
-        let slot = Slot::new();
-        keeper.add(7, &slot, t, 6 * S);
-        keeper.due(t);
+        let (mut keeper, t, slot) = with_first_request();
         keeper.answer(alive(7, 9), t + 2 * S, 0.0);
         assert_eq!(keeper.due(t + 5 * S), ask(&[7]));
         assert_eq!(
@@ -319,11 +325,7 @@ mod tests {
 
     #[test]
     fn a_repetition_on_another_endpoint_may_take_the_remaining_time() {
-        let mut keeper = Keeper::default();
-        let t = Instant::now();
-        let slot = Slot::new();
-        keeper.add(7, &slot, t, 6 * S);
-        keeper.due(t);
+        let (mut keeper, t, _slot) = with_first_request();
         keeper.answer(alive(7, 12), t, 0.0);
         assert_eq!(keeper.due(t + 4 * S), ask(&[7]));
         assert!(keeper.due(t + 8 * S).stuck);
@@ -334,11 +336,8 @@ mod tests {
 
     #[test]
     fn a_stuck_renewal_is_repeated_three_times_on_the_only_endpoint() {
-        let mut keeper = Keeper { has_one_endpoint: true, ..Keeper::default() };
-        let t = Instant::now();
-        let slot = Slot::new();
-        keeper.add(7, &slot, t, 6 * S);
-        keeper.due(t);
+        let (mut keeper, t, _slot) = with_first_request();
+        keeper.has_one_endpoint = true;
         keeper.answer(alive(7, 12), t, 0.0);
         assert_eq!(keeper.due(t + 4 * S), ask(&[7]));
         for seconds in [8, 10, 11] {
@@ -352,11 +351,7 @@ mod tests {
 
     #[test]
     fn a_broken_stream_does_not_hide_that_a_renewal_is_overdue() {
-        let mut keeper = Keeper::default();
-        let t = Instant::now();
-        let slot = Slot::new();
-        keeper.add(7, &slot, t, 6 * S);
-        keeper.due(t);
+        let (mut keeper, t, _slot) = with_first_request();
         keeper.answer(alive(7, 9), t, 0.0);
         assert_eq!(keeper.due(t + 3 * S), ask(&[7]));
         keeper.on_broken(t + 5 * S);
@@ -391,11 +386,7 @@ mod tests {
 
     #[test]
     fn a_lease_that_the_server_does_not_know_is_lost() {
-        let mut keeper = Keeper::default();
-        let t = Instant::now();
-        let slot = Slot::new();
-        keeper.add(7, &slot, t, 6 * S);
-        keeper.due(t);
+        let (mut keeper, t, slot) = with_first_request();
         keeper.answer(alive(7, 0), t, 0.0);
         assert!(keeper.is_empty() && keeper.next().is_none());
         assert_eq!(slot.take_lost(), Some(Error::LeaseLost(7)));
