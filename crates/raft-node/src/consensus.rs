@@ -138,7 +138,13 @@ impl Raft {
         self.seed_election_timeout();
         let was_leader = self.is_leader();
         self.flow.tick();
-        self.with_flow(RawNode::tick) && !was_leader
+        let is_due = self.with_flow(RawNode::tick) && !was_leader;
+        // raft-rs does not campaign while a committed change of members is unapplied, and restarts
+        // its timer instead. The follower would go on refusing votes on behalf of its lost leader.
+        if is_due && self.role() == Role::Follower {
+            self.forget_leader();
+        }
+        is_due
     }
 
     /// Advances the election timer of a member that must not campaign, even if the timeout has passed.

@@ -3,7 +3,7 @@
 use etch_api::pb::raftpb::{ConfChange, ConfChangeType, EntryType, Message, MessageType};
 
 use super::*;
-use crate::Note;
+use crate::{Note, Role};
 
 /// An unreachable member.
 fn other(is_learner: bool) -> Member {
@@ -94,6 +94,19 @@ fn r8_no_message_leaves_before_its_term_is_durable() {
     world.turn();
     let told = world.out.messages.iter().map(|m| (m.to(), m.term())).collect::<Vec<_>>();
     assert!(told.contains(&(learner.id, term + 1)), "{told:?}");
+}
+
+/// A damaged member may never apply the change. While it follows its lost leader, it refuses to vote.
+#[test]
+fn a_voter_that_cannot_campaign_forgets_a_silent_leader() {
+    let (mut world, change) = last_voter();
+    assert_eq!(world.node.step(change.clone()), Ok(()));
+    world.node.step_appends();
+    assert_eq!(world.node.raft.leader(), change.from());
+    // Without a turn, the change stays unapplied.
+    let Config { election_ms, heartbeat_ms, .. } = world.node.config;
+    (0..2 * election_ms / heartbeat_ms).for_each(|_| world.node.tick());
+    assert_eq!((world.node.raft.role(), world.node.raft.leader()), (Role::Follower, 0));
 }
 
 /// Without a leader no read index can be requested, so nothing is due before the next tick.
