@@ -9,7 +9,7 @@ use etch_disk::backend::{Scrub, open_read_only};
 use etch_disk::fs::{Disk as _, Open};
 
 use super::tasks::Sim;
-use super::{Health, NAMES, World};
+use super::{Health, NAMES, Process, World};
 use crate::world::member::{Command, SNAP_DIR};
 
 const SECTOR: usize = 512;
@@ -116,6 +116,23 @@ impl World {
         {
             self.stats.count("damage: clusters without an intact voter");
             (0..NAMES.len()).for_each(|host| self.wipe(host));
+        }
+    }
+
+    /// Wipes a stalled voter that accepts no more entries, if the leader cannot commit without them.
+    /// The cluster then loses its leader, and the operator can recover it.
+    pub(super) fn give_up_stalled_voter(&mut self) {
+        let Some(leader) = self.leader().and_then(|host| self.running(host)) else { return };
+        let (last, applied) = (leader.view.last_entry().1, leader.view.applied());
+        let holds_up = |host: &usize| {
+            let is_full = |m: &Process| m.view.is_stalled() && m.view.last_entry().1 <= applied;
+            applied < last && self.running(*host).is_some_and(is_full)
+        };
+        let stalled =
+            self.auto.truth.voters().filter_map(|row| self.keeper_of(row.id)).find(holds_up);
+        if let Some(host) = stalled {
+            self.stats.count("damage: stalled voters given up");
+            self.wipe(host);
         }
     }
 

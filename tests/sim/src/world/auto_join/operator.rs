@@ -48,6 +48,7 @@ pub async fn run(sim: Sim) {
         }
         if sim.with(|w| now > w.options.load_ms + RESTORE_MS) {
             sim.world().restore_if_all_damaged();
+            sim.world().give_up_stalled_voter();
         }
         sim.world().retire_unlisted();
         if has_leader {
