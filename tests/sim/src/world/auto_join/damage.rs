@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Wipes a stalled voter that accepts no more entries, if the leader cannot commit without them.
+    /// Wipes a stalled voter that accepts no more entries, if the leader has unapplied entries.
     /// The cluster then loses its leader, and the operator can recover it.
     pub(super) fn give_up_stalled_voter(&mut self) {
         let Some(leader) = self.leader().and_then(|host| self.running(host)) else { return };
