@@ -51,6 +51,23 @@ func TestReplicaRestartsAfterADisaster(t *testing.T) {
 	r.hasKept(t, "key", "latest")
 }
 
+// The manual's "Find the newest copy" compares salvaged snapshots. A delete leaves no version in such a snapshot.
+func TestSalvagedCopiesShowTheirLastRevision(t *testing.T) {
+	t.Parallel()
+	c := runSources(t, 1, "--backend-batch-interval=1h")
+	r := startReplica(t, "r", c.peers)
+	client := newClient(t, r.Server)
+	putAll(t, client, "kept=1", "deleted=1")
+	revision := ok[*clientv3.DeleteResponse](t)(client.Delete(timeout(), "deleted")).Header.Revision
+	c.members[0].Stop(t, syscall.SIGKILL)
+	r.Stop(t, syscall.SIGTERM)
+	for _, s := range []*Server{c.members[0], r.files()} {
+		snapshot := filepath.Join(t.TempDir(), "copy.db")
+		runWithInput(t, s, "utl salvage "+s.Dir+" "+snapshot, "", 0, "Snapshot saved")
+		runWithInput(t, s, "utl hashkv -w json "+snapshot, "", 0, fmt.Sprintf(`"hashRevision":%d,`, revision))
+	}
+}
+
 func TestReplicaRestartsInTheSameHistory(t *testing.T) {
 	t.Parallel()
 	c := runSources(t, 1)
