@@ -2,19 +2,31 @@
 
 import unittest
 
-from site_links import replace_links
+from site_links import HOME, index_section, replace_links
 
 
 class SiteLinks(unittest.TestCase):
     def test_a_link_that_leaves_the_site_becomes_a_path(self):
         for link, text in {
             "[the\nchart](../../packaging/chart#top)": "the\nchart (`packaging/chart` in the repository)",
-            "[SECURITY.md](../../SECURITY.md)": "`SECURITY.md` (in the repository)",
-            "[index](../SUMMARY.md)": "index (`docs/SUMMARY.md` in the repository)",
+            "[ARCHITECTURE.md](../../ARCHITECTURE.md)": "`ARCHITECTURE.md` (in the repository)",
             "[style](../internals/style.md#words)": "style (`docs/internals/style.md` in the repository)",
         }.items():
-            self.assertEqual(replace_links("operators/helm.md", link), text)
+            self.assertEqual(replace_links("docs/operators/helm.md", link), text)
+
+    def test_a_link_follows_a_page_to_its_place_in_the_site(self):
+        for file, link, path in [
+            ("docs/operators/helm.md", "../../SECURITY.md#dependencies", "../SECURITY.md#dependencies"),
+            ("docs/README.md", "SUMMARY.md", f"{HOME}#index-of-the-manual"),
+            ("SECURITY.md", "docs/operators/helm.md", "operators/helm.md"),
+            ("CHANGELOG.md", "SECURITY.md", "SECURITY.md"),
+        ]:
+            self.assertEqual(replace_links(file, f"[a]({link})"), f"[a]({path})")
+
+    def test_the_index_keeps_its_hints(self):
+        index = "# Index\n- [Home](README.md)\n# Part\n- A page: hint\n"
+        self.assertEqual(index_section(index), "## Index\n### Part\n- A page: hint\n")
 
     def test_other_links_and_code_stay(self):
         for text in ["[a](../monitoring/alerts.yaml)", "[a](#b)", "[a](https://etcd.io)", "```go\nf[T](../../x)\n```"]:
-            self.assertEqual(replace_links("operators/helm.md", text), text)
+            self.assertEqual(replace_links("docs/operators/helm.md", text), text)
