@@ -44,7 +44,7 @@ var manual = []walk{
 	}},
 	{parts: []string{"docs/operators/cluster-changes.md"}},
 	{parts: []string{"docs/operators/etchctl.md"}},
-	{needs: "jq", parts: []string{"docs/operators/export.md"}},
+	{parts: []string{"docs/operators/export.md"}},
 	{parts: []string{"docs/developers/connecting.md#connect-to-a-local-server"}},
 	{parts: []string{"docs/developers/test-server.md"}},
 	{parts: []string{"docs/developers/keys.md"}},
