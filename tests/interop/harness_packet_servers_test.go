@@ -67,10 +67,25 @@ func (n *packetNetwork) newMachines(count int) (machines []*netMachine) {
 
 // startMembers starts a cluster on the machines, and returns them with the leader first.
 func startMembers(program string, machines []*netMachine, flags ...string) []*netMachine {
-	initial := joinMachines(machines, func(m *netMachine) string { return m.address.String() + "=" + m.peerURL() })
+	return startMembersAt(program, machines, []int{2380}, flags...)
+}
+
+// peerURLs returns a list for a flag, with a URL for each port. The prefix precedes each URL.
+func (m *netMachine) peerURLs(prefix string, ports []int) string {
+	var urls []string
+	for _, port := range ports {
+		urls = append(urls, fmt.Sprintf("%shttp://%s:%d", prefix, m.address, port))
+	}
+	return strings.Join(urls, ",")
+}
+
+// startMembersAt is like startMembers, for members that have a peer URL for each of these ports.
+func startMembersAt(program string, machines []*netMachine, peerPorts []int, flags ...string) []*netMachine {
+	initial := joinMachines(machines, func(m *netMachine) string { return m.peerURLs(m.address.String()+"=", peerPorts) })
 	for _, m := range machines {
-		m.startServer(program, slices.Concat(m.serverFlags(), flags,
-			[]string{"--initial-advertise-peer-urls=" + m.peerURL(), "--initial-cluster=" + initial})...)
+		urls := m.peerURLs("", peerPorts)
+		peerFlags := []string{"--listen-peer-urls=" + urls, "--initial-advertise-peer-urls=" + urls, "--initial-cluster=" + initial}
+		m.startServer(program, slices.Concat(m.serverFlags(), peerFlags, flags)...)
 	}
 	for _, m := range machines {
 		fine(m.t, m.server.awaitReady())
@@ -92,8 +107,12 @@ func leaderFirst(members []*netMachine) []*netMachine {
 
 // startProxy starts a gRPC proxy. Without pings, etcd's proxy would not notice a member that has vanished.
 func (m *netMachine) startProxy(program string, members ...*netMachine) {
-	m.startServer(program, "grpc-proxy", "start", "--listen-addr="+m.endpoint(), "--advertise-client-url="+m.endpoint(),
-		endpointsFlag(members...), "--dial-keepalive-time=10s", "--dial-keepalive-timeout=5s")
+	m.startServer(program, m.proxyCommand(members)...)
+}
+
+func (m *netMachine) proxyCommand(members []*netMachine) []string {
+	return []string{"grpc-proxy", "start", "--listen-addr=" + m.endpoint(), "--advertise-client-url=" + m.endpoint(),
+		endpointsFlag(members...), "--dial-keepalive-time=10s", "--dial-keepalive-timeout=5s"}
 }
 
 // startReplica starts a read replica. etcd has no replicas, so its gRPC proxy takes that place.
@@ -167,34 +186,21 @@ func putBurst(client *clientv3.Client, count, valueBytes int) []error {
 
 // startBalancer makes the machine a TCP balancer, which relays each new connection to the machine that is then the target.
 func (m *netMachine) startBalancer(target *atomic.Pointer[netMachine]) {
-	var listener net.Listener
-	fine(m.t, m.inside(func() (err error) {
-		listener, err = net.Listen("tcp4", m.endpoint())
-		return err
-	}))
-	m.t.Cleanup(func() { listener.Close() })
-	relay := func(front net.Conn) {
-		defer front.Close()
-		back, err := m.dial(m.t.Context(), target.Load().endpoint())
-		if err != nil {
-			return
-		}
-		defer context.AfterFunc(m.t.Context(), func() { back.Close() })()
-		go func() {
-			io.Copy(back, front)
-			back.Close()
-		}()
-		io.Copy(front, back)
+	m.accept(m.endpoint(), func(front net.Conn) { m.relay(m.t.Context(), front, front, target.Load().endpoint()) })
+}
+
+// relay connects to the target, and copies both directions until either side or the context ends.
+func (m *netMachine) relay(ctx context.Context, requests io.Reader, answers io.Writer, target string) {
+	back, err := m.dial(ctx, target)
+	if err != nil {
+		return
 	}
+	defer context.AfterFunc(ctx, func() { back.Close() })()
 	go func() {
-		for {
-			front, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			go relay(front)
-		}
+		io.Copy(back, requests)
+		back.Close()
 	}()
+	io.Copy(answers, back)
 }
 
 // grantHeldKey creates a key with a new lease, and returns the lease's ID.

@@ -30,6 +30,8 @@ const (
 	virtioHeaderBytes = 10
 	// A path drops the packets that exceed this number, as a router with a full queue does.
 	pathPacketsMax = 8192
+	// A narrow link drops the packets that would wait for longer than this.
+	narrowLinkQueue = 50 * time.Millisecond
 )
 
 // needsPacketNetwork skips a test that cannot create machines.
@@ -59,6 +61,7 @@ type packetPath struct {
 	mu    sync.Mutex
 	delay time.Duration
 	loss  float64
+	link  *narrowLink // optional
 	// inspect sees each packet just before its delivery.
 	inspect func(packet []byte)
 	lost    int
@@ -106,6 +109,50 @@ func (p *packetPath) set(delay time.Duration, loss float64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.delay, p.loss = delay, loss
+}
+
+// narrowLink is a bottleneck that several paths share.
+type narrowLink struct {
+	bitsPerSecond int
+
+	mu      sync.Mutex
+	freeAt  time.Time // when the last queued packet has left
+	carried int       // bytes
+}
+
+// narrow makes the packets from the senders to a machine share one link.
+func (n *packetNetwork) narrow(m *netMachine, bitsPerSecond int, senders ...*netMachine) *narrowLink {
+	link := &narrowLink{bitsPerSecond: bitsPerSecond}
+	for _, sender := range senders {
+		// Otherwise one packet could fill the queue.
+		sender.ip("link set wire gso_max_segs 1")
+		path := n.path(sender, m)
+		path.mu.Lock()
+		path.link = link
+		path.mu.Unlock()
+	}
+	return link
+}
+
+// enqueue returns the time at which a packet has passed the link, or false if the link's queue is full.
+func (l *narrowLink) enqueue(size int) (passed time.Time, hasRoom bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := time.Now()
+	wait := max(0, l.freeAt.Sub(now))
+	if wait > narrowLinkQueue {
+		return now, false
+	}
+	l.freeAt = now.Add(wait + time.Duration(8*size)*time.Second/time.Duration(l.bitsPerSecond))
+	l.carried += size
+	return l.freeAt, true
+}
+
+// busyTime returns for how long the link has carried packets.
+func (l *narrowLink) busyTime() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return time.Duration(8*l.carried) * time.Second / time.Duration(l.bitsPerSecond)
 }
 
 // at stops the path before the first packet that matches, and runs the fault. The returned function waits for that
@@ -156,13 +203,17 @@ func (p *packetPath) counts() (lost, mostInFlight int) {
 func (p *packetPath) send(packet []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if rand.Float64() < p.loss || len(p.queue) == cap(p.queue) {
+	sent, hasRoom := time.Now(), true
+	if p.link != nil {
+		sent, hasRoom = p.link.enqueue(len(packet))
+	}
+	if !hasRoom || rand.Float64() < p.loss || len(p.queue) == cap(p.queue) {
 		p.lost++
 		return
 	}
 	p.inFlight += len(packet)
 	p.mostInFlight = max(p.mostInFlight, p.inFlight)
-	p.queue <- delayedPacket{time.Now().Add(p.delay), slices.Clone(packet)}
+	p.queue <- delayedPacket{sent.Add(p.delay), slices.Clone(packet)}
 }
 
 func (p *packetPath) deliver(ctx context.Context, to *netMachine) {
@@ -336,6 +387,30 @@ func (m *netMachine) run(input string, words ...string) (string, error) {
 
 func (m *netMachine) ip(commands ...string) {
 	ok[string](m.t)(m.run(strings.Join(commands, "\n")+"\n", "ip", "-batch", "-"))
+}
+
+// setFirewall replaces the machine's rules, in the syntax of nftables, for the packets that arrive.
+func (m *netMachine) setFirewall(rules ...string) {
+	table := "flush ruleset\ntable ip test {\nchain input {\ntype filter hook input priority 0\n" + strings.Join(rules, "\n") + "\n}\n}\n"
+	ok[string](m.t)(m.run(table, "nft", "-f", "-"))
+}
+
+// accept listens on the machine until the test ends. Each connection is served on its own goroutine, and then closed.
+func (m *netMachine) accept(address string, serve func(net.Conn)) {
+	var listener net.Listener
+	fine(m.t, m.inside(func() (err error) {
+		listener, err = net.Listen("tcp4", address)
+		return err
+	}))
+	m.t.Cleanup(func() { listener.Close() })
+	go func() {
+		for conn, err := listener.Accept(); err == nil; conn, err = listener.Accept() {
+			go func() {
+				defer conn.Close()
+				serve(conn)
+			}()
+		}
+	}()
 }
 
 // launch starts a process on the machine.

@@ -5,6 +5,7 @@ package interop
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -77,7 +78,7 @@ func (l *Log) Tail() string {
 
 // Server is one server process and what is needed to start it again.
 type Server struct {
-	Program string   // "etcd" or "etch"
+	Program string   // "etcd", "etch", another name in programs, or a path
 	Dir     string   // the data directory
 	Port    int      // the client port
 	Args    []string // further flags
@@ -164,7 +165,7 @@ func (s *Server) Launch(t testing.TB) {
 		other.Launch(t)
 	}
 	s.Log = &Log{waits: map[string]chan struct{}{}}
-	command := slices.Concat(s.Wrapper, []string{programs[s.Program]}, s.flags())
+	command := slices.Concat(s.Wrapper, []string{cmp.Or(programs[s.Program], s.Program)}, s.flags())
 	s.cmd = exec.Command(command[0], command[1:]...)
 	s.cmd.Env = slices.Concat([]string{"PATH=" + os.Getenv("PATH")}, threadsEnv(s.Program), s.Env)
 	s.cmd.Stdout, s.cmd.Stderr = s.Log, s.Log

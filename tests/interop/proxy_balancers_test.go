@@ -18,15 +18,19 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// startBalancer runs a program with a configuration file until the test ends. In config, LISTEN stands for the
-// balancer's address and DIR for its directory. The path of the file follows the flags.
+// balancerFile writes a configuration file. In config, LISTEN stands for the balancer's address and DIR for its directory.
+func balancerFile(t testing.TB, config, address string) string {
+	dir := t.TempDir()
+	path := filepath.Join(dir, "config")
+	fine(t, os.WriteFile(path, []byte(strings.NewReplacer("LISTEN", address, "DIR", dir).Replace(config)), 0o600))
+	return path
+}
+
+// startBalancer runs a program with a balancerFile until the test ends. The path of the file follows the flags.
 func startBalancer(t *testing.T, program, config string, flags ...string) *frontend {
 	t.Helper()
 	f := &frontend{log: &Log{waits: map[string]chan struct{}{}}, addr: fmt.Sprint("127.0.0.1:", freePort(t))}
-	dir := t.TempDir()
-	path := filepath.Join(dir, "config")
-	fine(t, os.WriteFile(path, []byte(strings.NewReplacer("LISTEN", f.addr, "DIR", dir).Replace(config)), 0o600))
-	f.cmd = exec.Command(installed(t, program), append(flags, path)...)
+	f.cmd = exec.Command(installed(t, program), append(flags, balancerFile(t, config, f.addr))...)
 	f.cmd.Stdout, f.cmd.Stderr = f.log, f.log
 	f.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	fine(t, f.cmd.Start())
@@ -46,15 +50,19 @@ func startBalancer(t *testing.T, program, config string, flags ...string) *front
 
 // startNginx starts nginx, which spreads single calls over the backends. It sends a GOAWAY after 1,000 calls.
 func startNginx(t *testing.T, backends ...string) *frontend {
-	return startBalancer(t, "nginx", `daemon off; master_process off; pid DIR/pid; error_log stderr;
+	return startBalancer(t, "nginx", nginxConfig(backends), "-e", "stderr", "-c")
+}
+
+func nginxConfig(backends []string) string {
+	return `daemon off; master_process off; pid DIR/pid; error_log stderr;
 events {}
 http {
 	access_log off;
 	client_body_temp_path DIR; proxy_temp_path DIR; fastcgi_temp_path DIR; uwsgi_temp_path DIR; scgi_temp_path DIR;
-	upstream backends { server `+strings.Join(backends, "; server ")+`; }
+	upstream backends { server ` + strings.Join(backends, "; server ") + `; }
 	server { listen LISTEN http2; location / { grpc_pass grpc://backends; } }
 }
-`, "-e", "stderr", "-c")
+`
 }
 
 // startHAProxy starts HAProxy with the timeouts of Debian's configuration. option follows both addresses.
