@@ -77,7 +77,6 @@ pub mod naming;
 mod net;
 mod ordering;
 pub mod recipes;
-mod requests;
 mod snapshot;
 mod waiter;
 mod watch;

@@ -4,7 +4,7 @@
 //! task then dials a new connection, which can reach another member.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::Method;
@@ -16,11 +16,9 @@ use tokio::time::Instant;
 use super::handle::{KeepAlive, Slot};
 use super::keeper::Keeper;
 use crate::call::hub::Hub;
-use crate::call::link::{Link, LinkEvent, Opened};
-use crate::call::token::RENEWALS;
+use crate::call::link::{Link, LinkEvent};
 use crate::call::{CallOptions, Core};
 use crate::error::{Error, EtcdError, Result};
-use crate::net::endpoint::Endpoint;
 
 /// How long to wait between attempts to open the stream.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
@@ -71,13 +69,9 @@ struct Task {
     /// Whether renewals are sent one at a time, to find out which lease the server refuses. A
     /// refusal ends the stream without naming the lease.
     singly: bool,
-    out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
-    link: Link<pb::LeaseKeepAliveResponse>,
-    endpoint: Option<Weak<Endpoint>>,
-    /// The running [`Endpoint::redial`].
+    link: Link<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>,
+    /// The running `Endpoint::redial`.
     redial: Option<BoxFuture<'static, bool>>,
-    generation: u64,
-    renewals: u32,
 }
 
 impl Drop for Task {
@@ -99,6 +93,7 @@ impl Task {
         commands: mpsc::UnboundedReceiver<Command>,
     ) -> Task {
         Task {
+            link: Link::new(core.clone(), options.clone(), Method::LeaseKeepAlive),
             core,
             hub,
             options,
@@ -107,12 +102,7 @@ impl Task {
             queue: VecDeque::new(),
             asked: HashSet::new(),
             singly: false,
-            out: None,
-            link: Link::new(),
-            endpoint: None,
             redial: None,
-            generation: 0,
-            renewals: 0,
         }
     }
 
@@ -134,11 +124,10 @@ impl Task {
                     None => return self.close(),
                     Some(command) => self.command(command),
                 },
-                turn = self.link.next() => match turn {
-                    LinkEvent::Open => self.open(),
-                    LinkEvent::Opened(opened) => self.opened(opened).await,
-                    LinkEvent::Message(Ok(response)) => self.answer(response),
-                    LinkEvent::Message(Err(error)) => self.on_broken(error).await,
+                event = self.link.next() => match event {
+                    LinkEvent::Opening => self.keeper.on_broken(Instant::now()),
+                    LinkEvent::Message(response) => self.answer(response),
+                    LinkEvent::Broken(error) => self.on_broken(error).await,
                 },
                 true = redialed(&mut self.redial) => self.reopen_after(Duration::ZERO),
                 () = due => self.due(),
@@ -170,46 +159,25 @@ impl Task {
             let endpoint = only.clone();
             self.redial = Some(Box::pin(async move { endpoint.redial().await }));
         }
-        if self.out.is_some() {
-            self.queue.extend(due.ask);
-            self.ask();
-            if due.stuck {
-                // A silent member sends no response headers, so a new stream never opens there.
-                self.endpoint = self.link.opening_on().or(self.endpoint.take());
-                self.down("no answer in time");
-            }
-        } else {
-            // The stream is closed, so postpone the due renewals until it is open again.
-            self.keeper.on_broken(now + REOPEN_PAUSE);
+        if self.link.is_down() {
+            // Postpone the due renewals until the stream is open again.
+            return self.keeper.on_broken(now + REOPEN_PAUSE);
+        }
+        self.queue.extend(due.ask);
+        self.ask();
+        if due.stuck {
+            self.down("no answer in time");
         }
     }
 
     /// Sends the queued renewals that may be sent now.
     fn ask(&mut self) {
-        let Some(out) = &self.out else { return };
         while !self.singly || self.asked.is_empty() {
             let Some(id) = self.queue.pop_front() else { return };
             if self.keeper.keeps(id) {
                 self.asked.insert(id);
-                let _ = out.send(pb::LeaseKeepAliveRequest { id });
+                self.link.send(pb::LeaseKeepAliveRequest { id });
             }
-        }
-    }
-
-    fn open(&mut self) {
-        let (out, requests) = mpsc::unbounded_channel();
-        self.out = Some(out);
-        self.keeper.on_broken(Instant::now());
-        let avoid = self.endpoint.take();
-        self.link = Link::open(&self.core, &self.options, Method::LeaseKeepAlive, requests, avoid);
-    }
-
-    async fn opened(&mut self, opened: Opened<pb::LeaseKeepAliveResponse>) {
-        self.endpoint = opened.endpoint;
-        self.generation = opened.generation;
-        match opened.result {
-            Ok(link) => self.link = link,
-            Err(error) => self.on_broken(error).await,
         }
     }
 
@@ -217,7 +185,7 @@ impl Task {
         if let Err(error) = self.core.check_cluster(response.header.as_ref()) {
             return self.keeper.lose_all(&error);
         }
-        self.renewals = 0;
+        self.link.on_accepted();
         // The connection works after all.
         self.redial = None;
         self.asked.remove(&response.id);
@@ -230,15 +198,12 @@ impl Task {
         let asked = std::mem::take(&mut self.asked);
         if error.wants_token() {
             // The endpoint works. Avoiding it could lead back to a silent endpoint.
-            self.endpoint = None;
+            self.link.forget_endpoint();
         }
         self.down(&error.to_string());
-        if error.wants_token() && self.renewals < RENEWALS {
+        if error.wants_token() {
             match self.renew_token().await {
-                Ok(true) => {
-                    self.renewals += 1;
-                    return;
-                }
+                Ok(true) => return,
                 // The login has failed temporarily. Do not treat that as a refusal of any lease.
                 Err(why) if why.is_transient() => error = why,
                 Ok(false) | Err(_) => {}
@@ -260,15 +225,13 @@ impl Task {
             self.keeper.refused(*id, &error, Instant::now());
         }
         if !error.wants_token() {
-            self.link = Link::Down(Instant::now());
+            self.link.reopen_after(Duration::ZERO);
         }
     }
 
     /// Logs in again. That can take longer than a TTL, so expiries and commands are handled meanwhile.
     async fn renew_token(&mut self) -> Result<bool> {
-        let core = self.core.clone();
-        let options = self.options.clone();
-        let renewing = core.renew_token(&options, self.generation);
+        let renewing = self.link.renew_token();
         tokio::pin!(renewing);
         loop {
             let due = until(self.keeper.next());
@@ -285,19 +248,16 @@ impl Task {
     fn down(&mut self, why: &str) {
         tracing::debug!(why, "the keep-alive stream broke");
         metrics::counter!("etch_client_keep_alive_streams_broken_total").increment(1);
-        if let Some(endpoint) = self.endpoint.as_ref().and_then(Weak::upgrade) {
-            endpoint.suspect();
-        }
+        self.link.suspect_endpoint();
         self.reopen_after(REOPEN_PAUSE);
     }
 
     /// Drops the stream, and schedules a new stream that repeats the unanswered renewals.
     fn reopen_after(&mut self, pause: Duration) {
-        self.out = None;
         self.queue.clear();
         self.asked.clear();
         self.keeper.on_broken(Instant::now());
-        self.link = Link::Down(Instant::now() + pause);
+        self.link.reopen_after(pause);
     }
 
     /// Reports all leases as lost and unregisters the task, after the client was closed.

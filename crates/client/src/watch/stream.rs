@@ -1,24 +1,21 @@
 //! The task that runs many watches on one stream: it dispatches responses, and reopens the stream when it breaks.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 
 use super::cursor::{Cursor, Step, revision_of, why_canceled};
 use super::queue::{Queue, Reader};
 use super::{Overflow, WatchResponse, WatchSpec, WatchStream};
 use crate::call::hub::Hub;
-use crate::call::link::{Link, LinkEvent, Opened};
-use crate::call::token::RENEWALS;
+use crate::call::link::{Link, LinkEvent};
 use crate::call::{CallOptions, Core};
 use crate::error::{Error, EtcdError, Result};
-use crate::net::endpoint::Endpoint;
 
 /// The longest pause between attempts to open the stream again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -76,15 +73,9 @@ pub(super) struct Task {
     ids: HashMap<i64, u64>,
     /// The unconfirmed watches, in the order of their requests.
     requested: VecDeque<u64>,
-    out: Option<mpsc::UnboundedSender<pb::WatchRequest>>,
-    link: Link<pb::WatchResponse>,
-    /// The stream's current or last endpoint. The reference is weak, so that it does not keep the
-    /// connection of a removed endpoint open.
-    endpoint: Option<Weak<Endpoint>>,
-    generation: u64,
+    link: Link<pb::WatchRequest, pb::WatchResponse>,
     /// The number of stream failures since a watch was last created or got a response.
     failures: u32,
-    renewals: u32,
 }
 
 impl Drop for Task {
@@ -102,6 +93,7 @@ impl Task {
         commands: mpsc::UnboundedReceiver<Command>,
     ) -> Task {
         Task {
+            link: Link::new(core.clone(), options.clone(), Method::Watch),
             core,
             hub,
             options,
@@ -110,12 +102,7 @@ impl Task {
             next_key: 0,
             ids: HashMap::new(),
             requested: VecDeque::new(),
-            out: None,
-            link: Link::new(),
-            endpoint: None,
-            generation: 0,
             failures: 0,
-            renewals: 0,
         }
     }
 
@@ -135,11 +122,10 @@ impl Task {
                     None => return self.close(),
                     Some(command) => self.command(command),
                 },
-                turn = self.link.next() => match turn {
-                    LinkEvent::Open => self.open(),
-                    LinkEvent::Opened(opened) => self.opened(opened).await,
-                    LinkEvent::Message(Ok(response)) => self.response(response).await,
-                    LinkEvent::Message(Err(error)) => self.on_broken(error).await,
+                event = self.link.next() => match event {
+                    LinkEvent::Opening => self.ask_all(),
+                    LinkEvent::Message(response) => self.response(response).await,
+                    LinkEvent::Broken(error) => self.on_broken(error).await,
                 },
             }
         }
@@ -183,14 +169,12 @@ impl Task {
     }
 
     fn send(&self, request: RequestUnion) {
-        if let Some(out) = &self.out {
-            let _ = out.send(pb::WatchRequest { request_union: Some(request) });
-        }
+        self.link.send(pb::WatchRequest { request_union: Some(request) });
     }
 
-    /// Sends a watch's create request. If the stream is closed, `open` sends the request later.
+    /// Sends a watch's create request. If the stream is closed, `ask_all` sends the request later.
     fn ask(&mut self, key: u64) {
-        if self.out.is_none() {
+        if self.link.is_down() {
             return;
         }
         let Some(entry) = self.entries.get_mut(&key) else { return };
@@ -205,9 +189,7 @@ impl Task {
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
     }
 
-    fn open(&mut self) {
-        let (out, requests) = mpsc::unbounded_channel();
-        self.out = Some(out);
+    fn ask_all(&mut self) {
         let wanted: Vec<u64> = self
             .entries
             .iter()
@@ -217,40 +199,25 @@ impl Task {
         for key in wanted {
             self.ask(key);
         }
-        let avoid = self.endpoint.take();
-        self.link = Link::open(&self.core, &self.options, Method::Watch, requests, avoid);
-    }
-
-    async fn opened(&mut self, opened: Opened<pb::WatchResponse>) {
-        self.endpoint = opened.endpoint;
-        self.generation = opened.generation;
-        match opened.result {
-            Ok(link) => self.link = link,
-            Err(error) => self.on_broken(error).await,
-        }
     }
 
     /// Drops the stream, and schedules it to be reopened at once with all watches that are not
     /// paused.
     fn reset(&mut self) {
-        self.out = None;
         self.requested.clear();
         self.ids.clear();
         for entry in self.entries.values_mut().filter(|e| e.state != State::Parked) {
             entry.state = State::Wanted;
         }
-        self.link = Link::Down(Instant::now());
+        self.link.reopen_after(Duration::ZERO);
     }
 
     /// Reopens a broken stream after a transient error; otherwise ends all watches.
     async fn on_broken(&mut self, mut error: Error) {
         self.reset();
-        if error.wants_token() && self.renewals < RENEWALS {
-            match self.core.renew_token(&self.options, self.generation).await {
-                Ok(true) => {
-                    self.renewals += 1;
-                    return;
-                }
+        if error.wants_token() {
+            match self.link.renew_token().await {
+                Ok(true) => return,
                 Ok(false) => {}
                 Err(why) => error = why,
             }
@@ -267,16 +234,14 @@ impl Task {
         if error.unreachable().is_some() || (is_for_voters && are_all_tried) {
             self.end_new(&error);
         }
-        if let Some(endpoint) = self.endpoint.as_ref().and_then(Weak::upgrade) {
-            endpoint.suspect();
-        }
+        self.link.suspect_endpoint();
         self.failures += 1;
         tracing::debug!(%error, watches = self.entries.len(), "the watch stream broke");
         metrics::counter!("etch_client_watch_streams_broken_total").increment(1);
         // The first retry has no backoff: another member is probably ready.
         let doublings = self.failures.min(10) - 1;
         let pause = Duration::from_millis(10) * ((1 << doublings) - 1);
-        self.link = Link::Down(Instant::now() + pause.min(PAUSE_MAX));
+        self.link.reopen_after(pause.min(PAUSE_MAX));
     }
 
     async fn response(&mut self, response: pb::WatchResponse) {
@@ -309,14 +274,11 @@ impl Task {
         let Some(key) = self.requested.pop_front() else { return };
         if response.canceled || response.watch_id == -1 {
             let mut error = why_canceled(&response);
-            if error.wants_token() && self.renewals < RENEWALS {
-                match self.core.renew_token(&self.options, self.generation).await {
+            if error.wants_token() {
+                match self.link.renew_token().await {
                     // A stream keeps the auth token that it was opened with, so move all watches to
                     // a new stream.
-                    Ok(true) => {
-                        self.renewals += 1;
-                        return self.reset();
-                    }
+                    Ok(true) => return self.reset(),
                     Ok(false) => {}
                     // The login has failed temporarily: retry as for a broken stream.
                     Err(why) if why.is_transient() => return self.on_broken(why).await,
@@ -327,7 +289,7 @@ impl Task {
             return self.end(key, error);
         }
         self.failures = 0;
-        self.renewals = 0;
+        self.link.on_accepted();
         let id = response.watch_id;
         let Some(entry) = self.entries.get_mut(&key) else {
             // The watch was canceled while its create request was in flight, so cancel it on the
