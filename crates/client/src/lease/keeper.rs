@@ -34,11 +34,6 @@ struct LeaseState {
 pub(super) struct Keeper {
     kept: HashMap<i64, LeaseState>,
     due: BTreeSet<(Instant, i64)>,
-    /// When the endpoint counts as silent, unless it answers a renewal first. Unlike the timeout of a
-    /// renewal, this time does not start again when the stream breaks.
-    silent_at: Option<Instant>,
-    /// Whether the client has only one endpoint, and so cannot choose the member for a repetition.
-    pub has_one_endpoint: bool,
 }
 
 /// The actions that the renewal task must take now.
@@ -46,10 +41,10 @@ pub(super) struct Keeper {
 pub(super) struct DueActions {
     /// The leases to renew.
     pub ask: Vec<i64>,
+    /// The earliest timeout of the renewals in `ask`.
+    pub first_timeout: Option<Instant>,
     /// Whether a renewal has timed out, so that the stream should be reopened on another endpoint.
-    pub stuck: bool,
-    /// Whether renewals have gone unanswered for too long, on one stream or on several in a row.
-    pub is_overdue: bool,
+    pub must_reopen: bool,
 }
 
 impl Keeper {
@@ -64,7 +59,7 @@ impl Keeper {
 
     /// Returns the time of the next renewal or timeout of any lease.
     pub fn next(&self) -> Option<Instant> {
-        self.due.first().map(|(at, _)| *at).into_iter().chain(self.silent_at).min()
+        self.due.first().map(|(at, _)| *at)
     }
 
     /// Registers a handle for a lease, and schedules an immediate renewal unless one is pending.
@@ -103,13 +98,12 @@ impl Keeper {
     /// Returns the renewals that are due, and reports leases past their deadline as lost.
     ///
     /// Renewals that are almost due are included, since a batch costs about as much as a single
-    /// renewal.
-    pub fn due(&mut self, now: Instant) -> DueActions {
+    /// renewal. A client that `has_one_endpoint` cannot choose the member for a repeated renewal.
+    pub fn due(&mut self, now: Instant, has_one_endpoint: bool) -> DueActions {
         let mut out = DueActions::default();
         if self.next().is_none_or(|at| at > now) {
             return out;
         }
-        out.is_overdue = self.silent_at.take_if(|at| *at <= now).is_some();
         let soon: Vec<_> = self.due.range(..=(now + BATCH_WINDOW, i64::MAX)).copied().collect();
         for (at, id) in soon {
             let Some(kept) = self.kept.get_mut(&id) else { continue };
@@ -117,7 +111,6 @@ impl Keeper {
             if at > now && !may_renew_early {
                 continue;
             }
-            self.due.remove(&(at, id));
             if kept.deadline <= now {
                 let sent = kept.sent.is_some();
                 let unknown = Error::Deadline { sent };
@@ -126,10 +119,10 @@ impl Keeper {
                 continue;
             }
             if kept.sent.is_some_and(|sent| now >= sent + kept.response_timeout) {
-                out.stuck = true;
+                out.must_reopen = true;
                 // A load balancer can send the next renewal to the failed member too. Half of the
                 // remaining time is therefore kept for further attempts.
-                if kept.answered && self.has_one_endpoint {
+                if kept.answered && has_one_endpoint {
                     let timeout = kept.response_timeout;
                     kept.response_timeout = (timeout / 2).max(timeout.min(REPEAT_TIMEOUT_MIN));
                 }
@@ -137,29 +130,25 @@ impl Keeper {
                 kept.sent = Some(now);
                 out.ask.push(id);
                 let timeout = now + kept.response_timeout;
-                self.silent_at = Some(self.silent_at.map_or(timeout, |at| at.min(timeout)));
+                out.first_timeout = Some(out.first_timeout.map_or(timeout, |at| at.min(timeout)));
             }
-            kept.due = (now + kept.response_timeout).min(kept.deadline);
-            self.due.insert((kept.due, id));
-        }
-        if out.stuck {
-            out.is_overdue = true;
-            self.silent_at = None;
+            let timeout = now + kept.response_timeout;
+            self.set_due(id, timeout);
         }
         out
     }
 
     /// Handles a broken stream: schedules all unanswered renewals to be sent again at `now`.
     pub fn on_broken(&mut self, now: Instant) {
-        for (id, kept) in &mut self.kept {
-            if kept.sent.take().is_some() {
-                self.due.remove(&(kept.due, *id));
-                kept.due = now;
-                self.due.insert((now, *id));
-            }
+        let unanswered: Vec<i64> =
+            self.kept.iter_mut().filter_map(|(id, kept)| kept.sent.take().map(|_| *id)).collect();
+        for id in unanswered {
+            self.set_due(id, now);
         }
     }
 
+    /// Schedules the next renewal or timeout of a lease, no later than the lease's deadline. After a
+    /// delayed response or a pause of the process, that deadline may be near or already past.
     fn set_due(&mut self, id: i64, at: Instant) {
         let Some(kept) = self.kept.get_mut(&id) else { return };
         self.due.remove(&(kept.due, id));
@@ -171,7 +160,6 @@ impl Keeper {
     /// delayed so that other leases are renewed first. After any other error, the lease is reported
     /// as lost.
     pub fn refused(&mut self, id: i64, error: &Error, now: Instant) {
-        self.silent_at = None;
         if !error.wants_token() {
             return self.lose(id, error);
         }
@@ -182,7 +170,6 @@ impl Keeper {
 
     /// Handles a keep-alive response: schedules the next renewal and notifies the lease's handles.
     pub fn answer(&mut self, response: pb::LeaseKeepAliveResponse, now: Instant, jitter: f64) {
-        self.silent_at = None;
         let id = response.id;
         if response.ttl <= 0 {
             return self.lose(id, &Error::LeaseLost(id));
@@ -195,16 +182,11 @@ impl Keeper {
         kept.deadline = asked + ttl;
         kept.answered = true;
         kept.response_timeout = (ttl / 3).max(Duration::from_millis(100));
-        self.due.remove(&(kept.due, id));
-        // Jitter spreads the renewals of leases that were granted together.
-        let next = now + (ttl / 3).mul_f64(1.0 - 0.1 * jitter);
-        // Schedule the next check no later than the lease's deadline. After a delayed response or a
-        // pause of the process, that deadline may be near or already past.
-        kept.due = next.min(kept.deadline);
-        self.due.insert((kept.due, id));
         for slot in kept.slots.iter().filter_map(Weak::upgrade) {
             slot.alive(response);
         }
+        // Jitter spreads the renewals of leases that were granted together.
+        self.set_due(id, now + (ttl / 3).mul_f64(1.0 - 0.1 * jitter));
     }
 
     fn lose(&mut self, id: i64, error: &Error) {
@@ -241,8 +223,11 @@ mod tests {
         pb::LeaseKeepAliveResponse { header: None, id, ttl }
     }
 
-    fn ask(ids: &[i64]) -> DueActions {
-        DueActions { ask: ids.to_vec(), ..DueActions::default() }
+    /// Returns the renewals that are due at `now`. No renewal may have timed out.
+    fn asked(keeper: &mut Keeper, now: Instant) -> Vec<i64> {
+        let due = keeper.due(now, false);
+        assert!(!due.must_reopen);
+        due.ask
     }
 
     /// Returns a keeper that has sent the first renewal of lease 7, the time of that request, and the lease's holder.
@@ -251,7 +236,7 @@ mod tests {
         let t = Instant::now();
         let slot = Slot::new();
         keeper.add(7, &slot, t, 6 * S);
-        keeper.due(t);
+        keeper.due(t, false);
         (keeper, t, slot)
     }
 
@@ -261,13 +246,13 @@ mod tests {
         let t = Instant::now();
         let slot = Slot::new();
         keeper.add(7, &slot, t, 6 * S);
-        assert_eq!(keeper.due(t), ask(&[7]));
-        assert_eq!(keeper.due(t + S), ask(&[]));
+        assert_eq!(asked(&mut keeper, t), [7]);
+        assert_eq!(asked(&mut keeper, t + S), [0; 0]);
         keeper.answer(alive(7, 30), t + S, 0.0);
         assert_eq!(keeper.next(), Some(t + 11 * S));
-        assert_eq!(keeper.due(t + 10 * S), ask(&[]));
-        assert_eq!(keeper.due(t + 11 * S), ask(&[7]));
-        assert_eq!(keeper.due(t + 12 * S), ask(&[]));
+        assert_eq!(asked(&mut keeper, t + 10 * S), [0; 0]);
+        assert_eq!(asked(&mut keeper, t + 11 * S), [7]);
+        assert_eq!(asked(&mut keeper, t + 12 * S), [0; 0]);
     }
 
     #[test]
@@ -276,12 +261,12 @@ mod tests {
         let t = Instant::now();
         let slots = [Slot::new(), Slot::new(), Slot::new()];
         keeper.add(7, &slots[0], t, 6 * S);
-        assert_eq!(keeper.due(t), ask(&[7]));
+        assert_eq!(asked(&mut keeper, t), [7]);
         keeper.add(7, &slots[1], t, 6 * S);
-        assert_eq!(keeper.due(t), ask(&[]), "it is asked for already");
+        assert_eq!(asked(&mut keeper, t), [0; 0], "it is asked for already");
         keeper.answer(alive(7, 60), t, 0.0);
         keeper.add(7, &slots[2], t + S, 6 * S);
-        assert_eq!(keeper.due(t + S), ask(&[7]));
+        assert_eq!(asked(&mut keeper, t + S), [7]);
     }
 
     #[test]
@@ -292,33 +277,30 @@ mod tests {
         for (id, slot) in &slots {
             keeper.add(*id, slot, t, 6 * S);
         }
-        assert_eq!(keeper.due(t), ask(&[7, 8, 9]));
+        assert_eq!(asked(&mut keeper, t), [7, 8, 9]);
         keeper.answer(alive(7, 30), t, 0.0);
         keeper.answer(alive(8, 30), t + BATCH_WINDOW, 0.0);
         keeper.answer(alive(9, 30), t + 2 * BATCH_WINDOW, 0.0);
         // No lease is due, so none is renewed early.
-        assert_eq!(keeper.due(t + 10 * S - BATCH_WINDOW / 2), ask(&[]));
-        assert_eq!(keeper.due(t + 10 * S), ask(&[7, 8]));
+        assert_eq!(asked(&mut keeper, t + 10 * S - BATCH_WINDOW / 2), [0; 0]);
+        assert_eq!(asked(&mut keeper, t + 10 * S), [7, 8]);
         assert_eq!(keeper.next(), Some(t + 10 * S + 2 * BATCH_WINDOW));
         // A pending renewal does not time out early.
         keeper.answer(alive(9, 30), t + 10 * S - BATCH_WINDOW, 0.0);
         keeper.answer(alive(7, 30), t + 10 * S + BATCH_WINDOW / 2, 0.0);
-        assert_eq!(keeper.due(t + 20 * S - BATCH_WINDOW), ask(&[9]));
+        assert_eq!(asked(&mut keeper, t + 20 * S - BATCH_WINDOW), [9]);
     }
 
     #[test]
     fn silence_is_noticed_and_the_deadline_counts_from_when_we_asked() {
         let (mut keeper, t, slot) = with_first_request();
         keeper.answer(alive(7, 9), t + 2 * S, 0.0);
-        assert_eq!(keeper.due(t + 5 * S), ask(&[7]));
-        assert_eq!(
-            keeper.due(t + 8 * S),
-            DueActions { ask: vec![], stuck: true, is_overdue: true }
-        );
+        assert_eq!(asked(&mut keeper, t + 5 * S), [7]);
+        assert!(keeper.due(t + 8 * S, false).must_reopen);
         keeper.on_broken(t + 8 * S);
-        assert_eq!(keeper.due(t + 8 * S), ask(&[7]));
+        assert_eq!(asked(&mut keeper, t + 8 * S), [7]);
         // The TTL of 9 s counts from the request at `t`, not from its response at `t` + 2 s.
-        keeper.due(t + 9 * S);
+        keeper.due(t + 9 * S, false);
         assert!(keeper.is_empty());
         assert_eq!(slot.take_lost(), Some(Error::LeaseLost(7)));
     }
@@ -327,38 +309,35 @@ mod tests {
     fn a_repetition_on_another_endpoint_may_take_the_remaining_time() {
         let (mut keeper, t, _slot) = with_first_request();
         keeper.answer(alive(7, 12), t, 0.0);
-        assert_eq!(keeper.due(t + 4 * S), ask(&[7]));
-        assert!(keeper.due(t + 8 * S).stuck);
+        assert_eq!(asked(&mut keeper, t + 4 * S), [7]);
+        assert!(keeper.due(t + 8 * S, false).must_reopen);
         keeper.on_broken(t + 8 * S);
-        assert_eq!(keeper.due(t + 8 * S), ask(&[7]));
+        assert_eq!(asked(&mut keeper, t + 8 * S), [7]);
         assert_eq!(keeper.next(), Some(t + 12 * S));
     }
 
     #[test]
     fn a_stuck_renewal_is_repeated_three_times_on_the_only_endpoint() {
         let (mut keeper, t, _slot) = with_first_request();
-        keeper.has_one_endpoint = true;
         keeper.answer(alive(7, 12), t, 0.0);
-        assert_eq!(keeper.due(t + 4 * S), ask(&[7]));
+        assert_eq!(asked(&mut keeper, t + 4 * S), [7]);
         for seconds in [8, 10, 11] {
             let now = t + seconds * S;
             assert_eq!(keeper.next(), Some(now));
-            assert!(keeper.due(now).stuck);
+            assert!(keeper.due(now, true).must_reopen);
             keeper.on_broken(now);
-            assert_eq!(keeper.due(now), ask(&[7]));
+            assert_eq!(asked(&mut keeper, now), [7]);
         }
     }
 
     #[test]
-    fn a_broken_stream_does_not_hide_that_a_renewal_is_overdue() {
+    fn a_batch_names_the_timeout_of_its_shortest_lease() {
         let (mut keeper, t, _slot) = with_first_request();
-        keeper.answer(alive(7, 9), t, 0.0);
-        assert_eq!(keeper.due(t + 3 * S), ask(&[7]));
-        keeper.on_broken(t + 5 * S);
-        assert_eq!(keeper.due(t + 5 * S), ask(&[7]));
-        assert_eq!(keeper.next(), Some(t + 6 * S));
-        assert_eq!(keeper.due(t + 6 * S), DueActions { is_overdue: true, ..ask(&[]) });
-        assert_eq!(keeper.next(), Some(t + 8 * S));
+        let other = Slot::new();
+        keeper.add(8, &other, t, 3 * S);
+        keeper.on_broken(t);
+        let due = keeper.due(t, false);
+        assert_eq!((due.ask, due.first_timeout), (vec![7, 8], Some(t + S)));
     }
 
     #[test]
@@ -369,17 +348,17 @@ mod tests {
         let long = Slot::new();
         keeper.add(7, &short, t, 6 * S);
         keeper.add(8, &long, t, 6 * S);
-        keeper.due(t);
+        keeper.due(t, false);
         keeper.answer(alive(7, 9), t, 0.0);
         keeper.answer(alive(8, 90), t, 0.0);
         // After the process pauses for a minute, lease 7 has expired and the renewal of lease 8 is
         // overdue.
-        assert_eq!(keeper.due(t + 60 * S), ask(&[8]));
+        assert_eq!(asked(&mut keeper, t + 60 * S), [8]);
         assert_eq!(short.take_lost(), Some(Error::LeaseLost(7)));
         // The process pauses again before it reads the response, so the new TTL has already
         // elapsed.
         keeper.answer(alive(8, 90), t + 160 * S, 0.0);
-        assert_eq!(keeper.due(t + 160 * S), ask(&[]));
+        assert_eq!(asked(&mut keeper, t + 160 * S), [0; 0]);
         assert_eq!(long.take_lost(), Some(Error::LeaseLost(8)));
         assert!(keeper.is_empty() && keeper.next().is_none());
     }

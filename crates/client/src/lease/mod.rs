@@ -2,6 +2,7 @@
 
 mod handle;
 mod keeper;
+mod silence;
 mod stream;
 
 use std::future::IntoFuture;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
+use tokio::time::Instant;
 
 use crate::call::hub::Hub;
 use crate::call::{CallOptions, Core};
@@ -195,5 +197,13 @@ impl Client {
     /// The current lease layer, for another layer to wrap.
     pub fn lease(&self) -> Arc<dyn Lease> {
         self.lease.clone()
+    }
+}
+
+/// Sleeps until `time`, or forever if `time` is `None`.
+async fn until(time: Option<Instant>) {
+    match time {
+        Some(time) => tokio::time::sleep_until(time).await,
+        None => std::future::pending().await,
     }
 }

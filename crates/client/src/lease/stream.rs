@@ -1,7 +1,4 @@
 //! The task that renews many leases on one stream, and reopens it when it breaks or stalls.
-//!
-//! A stalled stream moves to another endpoint. A client's only endpoint may be a load balancer, so the
-//! task then dials a new connection, which can reach another member.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -9,12 +6,13 @@ use std::time::Duration;
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
-use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::handle::{KeepAlive, Slot};
 use super::keeper::Keeper;
+use super::silence::Silence;
+use super::until;
 use crate::call::hub::Hub;
 use crate::call::link::{Link, LinkEvent};
 use crate::call::{CallOptions, Core};
@@ -70,8 +68,7 @@ struct Task {
     /// refusal ends the stream without naming the lease.
     singly: bool,
     link: Link<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>,
-    /// The running `Endpoint::redial`.
-    redial: Option<BoxFuture<'static, bool>>,
+    silence: Silence,
 }
 
 impl Drop for Task {
@@ -102,7 +99,7 @@ impl Task {
             queue: VecDeque::new(),
             asked: HashSet::new(),
             singly: false,
-            redial: None,
+            silence: Silence::default(),
         }
     }
 
@@ -129,7 +126,7 @@ impl Task {
                     LinkEvent::Message(response) => self.answer(response),
                     LinkEvent::Broken(error) => self.on_broken(error).await,
                 },
-                true = redialed(&mut self.redial) => self.reopen_after(Duration::ZERO),
+                () = self.silence.redialed(&core.balancer) => self.reopen_after(Duration::ZERO),
                 () = due => self.due(),
             }
         }
@@ -149,15 +146,10 @@ impl Task {
 
     fn due(&mut self) {
         let now = Instant::now();
-        let endpoints = self.core.balancer.endpoints();
-        self.keeper.has_one_endpoint = endpoints.len() == 1;
-        let due = self.keeper.due(now);
-        if due.is_overdue
-            && self.redial.is_none()
-            && let [only] = &*endpoints
-        {
-            let endpoint = only.clone();
-            self.redial = Some(Box::pin(async move { endpoint.redial().await }));
+        let has_one_endpoint = self.core.balancer.endpoints().len() == 1;
+        let due = self.keeper.due(now, has_one_endpoint);
+        if let Some(timeout) = due.first_timeout {
+            self.silence.expect_by(timeout);
         }
         if self.link.is_down() {
             // Postpone the due renewals until the stream is open again.
@@ -165,7 +157,8 @@ impl Task {
         }
         self.queue.extend(due.ask);
         self.ask();
-        if due.stuck {
+        if due.must_reopen {
+            self.silence.redial(&self.core.balancer);
             self.down("no answer in time");
         }
     }
@@ -186,8 +179,7 @@ impl Task {
             return self.keeper.lose_all(&error);
         }
         self.link.on_accepted();
-        // The connection works after all.
-        self.redial = None;
+        self.silence.end();
         self.asked.remove(&response.id);
         self.keeper.answer(response, Instant::now(), fastrand::f64());
         self.ask();
@@ -222,6 +214,7 @@ impl Task {
         // stream because of another client's lease.
         let was_singly = std::mem::replace(&mut self.singly, true);
         if let (true, Some(id)) = (was_singly, asked.iter().next()) {
+            self.silence.end();
             self.keeper.refused(*id, &error, Instant::now());
         }
         if !error.wants_token() {
@@ -239,7 +232,7 @@ impl Task {
                 renewed = &mut renewing => return renewed,
                 Some(command) = self.commands.recv() => self.command(command),
                 // The stream is closed, and opens on the new connection after the login.
-                _ = redialed(&mut self.redial) => {}
+                () = self.silence.redialed(&self.core.balancer) => {}
                 () = due => self.due(),
             }
         }
@@ -271,21 +264,5 @@ impl Task {
                 self.command(command);
             }
         }
-    }
-}
-
-/// Waits for the result of `redial` and clears it, or waits forever if it is `None`. Cancel-safe.
-async fn redialed(redial: &mut Option<BoxFuture<'static, bool>>) -> bool {
-    let Some(running) = redial else { return std::future::pending().await };
-    let is_connected = running.await;
-    *redial = None;
-    is_connected
-}
-
-/// Sleeps until `time`, or forever if `time` is `None`.
-async fn until(time: Option<Instant>) {
-    match time {
-        Some(time) => tokio::time::sleep_until(time).await,
-        None => std::future::pending().await,
     }
 }
