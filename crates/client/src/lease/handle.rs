@@ -1,58 +1,33 @@
 //! The caller's handle of a lease that is being renewed.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use etch_api::pb::etcdserverpb as pb;
 use futures_core::Stream;
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_stream::wrappers::WatchStream;
 
 use super::stream::Command;
 use crate::error::{Error, Result};
-use crate::waiter::Waiter;
 
-/// Passes the latest keep-alive response, or the loss of the lease, from the renewal task to one
-/// `KeepAlive` handle.
-#[derive(Default)]
-pub(super) struct Slot(Mutex<Inner>);
-
-#[derive(Default)]
-struct Inner {
-    latest: Option<pb::LeaseKeepAliveResponse>,
-    lost: Option<Error>,
-    holder: Waiter,
+/// What the renewal task knows about a lease.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) enum LeaseStatus {
+    /// The server has not confirmed a renewal yet.
+    Unconfirmed,
+    /// The latest response, and the earliest time at which the lease can expire.
+    Alive { response: pb::LeaseKeepAliveResponse, deadline: Instant },
+    /// The lease is lost, or can no longer be renewed.
+    Lost(Error),
 }
 
-impl Slot {
-    pub fn new() -> Arc<Slot> {
-        Arc::default()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Stores the response to a successful lease renewal, and wakes the `KeepAlive` handle.
-    pub fn alive(&self, response: pb::LeaseKeepAliveResponse) {
-        let mut inner = self.lock();
-        inner.latest = Some(response);
-        inner.holder.wake();
-    }
-
-    /// Reports that the lease is lost, or can no longer be renewed.
-    pub fn lost(&self, error: Error) {
-        let mut inner = self.lock();
-        inner.latest = None;
-        inner.lost = Some(error);
-        inner.holder.wake();
-    }
-
-    #[cfg(test)]
-    pub fn take_lost(&self) -> Option<Error> {
-        self.lock().lost.take()
-    }
-}
+/// The renewal task's end of the channel to one [`KeepAlive`]. The lease is renewed while the channel
+/// has a receiver. If the task drops this end, the handle reports [`Error::Closed`].
+pub(super) type Holder = watch::Sender<LeaseStatus>;
 
 /// A handle that keeps a lease alive until the handle is dropped. Renewals continue even if the
 /// handle is never polled.
@@ -73,17 +48,45 @@ impl Slot {
 /// ```
 #[must_use = "dropping it no longer keeps the lease alive"]
 pub struct KeepAlive {
-    pub(super) id: i64,
-    pub(super) slot: Option<Arc<Slot>>,
-    pub(super) commands: UnboundedSender<Command>,
-    pub(super) ended: bool,
+    id: i64,
+    status: WatchStream<LeaseStatus>,
+    ended: bool,
     /// The response to the first renewal.
     pub(super) first: pb::LeaseKeepAliveResponse,
+    /// Declared after `status`, because the task must find the channel closed.
+    _release: Release,
 }
 
 debug_fields!(KeepAlive { id, ended });
 
+// `WatchStream` hides its future's type, but a panic cannot leave a `watch` channel inconsistent.
+impl UnwindSafe for KeepAlive {}
+impl RefUnwindSafe for KeepAlive {}
+
+/// Tells the renewal task that a handle of this lease was dropped.
+struct Release(i64, UnboundedSender<Command>);
+
+impl Drop for Release {
+    fn drop(&mut self) {
+        let _ = self.1.send(Command::Release(self.0));
+    }
+}
+
 impl KeepAlive {
+    /// Asks the task behind `commands` to renew the lease `id`.
+    pub(super) fn start(id: i64, commands: &UnboundedSender<Command>) -> KeepAlive {
+        let (holder, status) = watch::channel(LeaseStatus::Unconfirmed);
+        let status = WatchStream::from_changes(status);
+        let _ = commands.send(Command::Keep(id, holder));
+        KeepAlive {
+            id,
+            status,
+            ended: false,
+            first: pb::LeaseKeepAliveResponse::default(),
+            _release: Release(id, commands.clone()),
+        }
+    }
+
     /// Returns the ID of the lease.
     pub fn id(&self) -> i64 {
         self.id
@@ -116,26 +119,15 @@ impl Stream for KeepAlive {
     type Item = Result<pb::LeaseKeepAliveResponse>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Some(slot) = self.slot.clone().filter(|_| !self.ended) else {
+        if self.ended {
             return Poll::Ready(None);
+        }
+        let item = match ready!(Pin::new(&mut self.status).poll_next(cx)) {
+            Some(LeaseStatus::Alive { response, .. }) => Ok(response),
+            Some(LeaseStatus::Lost(error)) => Err(error),
+            Some(LeaseStatus::Unconfirmed) | None => Err(Error::Closed),
         };
-        let mut inner = slot.lock();
-        if let Some(response) = inner.latest.take() {
-            return Poll::Ready(Some(Ok(response)));
-        }
-        if let Some(error) = inner.lost.take() {
-            self.ended = true;
-            return Poll::Ready(Some(Err(error)));
-        }
-        inner.holder.wait(cx)
-    }
-}
-
-impl Drop for KeepAlive {
-    fn drop(&mut self) {
-        // The renewal task detects dropped handles by the slot's reference count, so drop the slot
-        // before notifying the task.
-        self.slot = None;
-        let _ = self.commands.send(Command::Release(self.id));
+        self.ended = item.is_err();
+        Poll::Ready(Some(item))
     }
 }

@@ -1,13 +1,12 @@
 //! The schedule of lease renewals, without I/O or a clock.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
 use tokio::time::Instant;
 
-use super::handle::Slot;
+use super::handle::{Holder, LeaseStatus};
 use crate::error::Error;
 
 /// The shortest timeout of a repeated renewal, unless the first timeout was shorter.
@@ -26,7 +25,7 @@ struct LeaseState {
     answered: bool,
     /// How long to wait for a response before trying another endpoint.
     response_timeout: Duration,
-    slots: Vec<Weak<Slot>>,
+    holders: Vec<Holder>,
 }
 
 /// The renewal schedule of all leases that share one keep-alive stream.
@@ -64,10 +63,9 @@ impl Keeper {
 
     /// Registers a handle for a lease, and schedules an immediate renewal unless one is pending.
     /// `first` is the timeout for the first response for a new lease.
-    pub fn add(&mut self, id: i64, slot: &Arc<Slot>, now: Instant, first: Duration) {
-        let slot = Arc::downgrade(slot);
+    pub fn add(&mut self, id: i64, holder: Holder, now: Instant, first: Duration) {
         if let Some(kept) = self.kept.get_mut(&id) {
-            kept.slots.push(slot);
+            kept.holders.push(holder);
             if kept.sent.is_none() {
                 self.set_due(id, now);
             }
@@ -79,7 +77,7 @@ impl Keeper {
             sent: None,
             answered: false,
             response_timeout: first / 3,
-            slots: vec![slot],
+            holders: vec![holder],
         };
         self.kept.insert(id, kept);
         self.due.insert((now, id));
@@ -88,8 +86,8 @@ impl Keeper {
     /// Removes a lease's dropped handles, and stops renewing the lease if no handle is left.
     pub fn release(&mut self, id: i64) {
         let Some(kept) = self.kept.get_mut(&id) else { return };
-        kept.slots.retain(|slot| slot.strong_count() > 0);
-        if kept.slots.is_empty() {
+        kept.holders.retain(|holder| !holder.is_closed());
+        if kept.holders.is_empty() {
             self.due.remove(&(kept.due, id));
             self.kept.remove(&id);
         }
@@ -182,8 +180,8 @@ impl Keeper {
         kept.deadline = asked + ttl;
         kept.answered = true;
         kept.response_timeout = (ttl / 3).max(Duration::from_millis(100));
-        for slot in kept.slots.iter().filter_map(Weak::upgrade) {
-            slot.alive(response);
+        for holder in &kept.holders {
+            holder.send_replace(LeaseStatus::Alive { response, deadline: kept.deadline });
         }
         // Jitter spreads the renewals of leases that were granted together.
         self.set_due(id, now + (ttl / 3).mul_f64(1.0 - 0.1 * jitter));
@@ -192,8 +190,8 @@ impl Keeper {
     fn lose(&mut self, id: i64, error: &Error) {
         let Some(kept) = self.kept.remove(&id) else { return };
         self.due.remove(&(kept.due, id));
-        for slot in kept.slots.iter().filter_map(Weak::upgrade) {
-            slot.lost(error.clone());
+        for holder in &kept.holders {
+            holder.send_replace(LeaseStatus::Lost(error.clone()));
         }
     }
 
@@ -215,6 +213,8 @@ const MAX_TTL: u64 = 9_000_000_000;
 
 #[cfg(test)]
 mod tests {
+    use tokio::sync::watch;
+
     use super::*;
 
     const S: Duration = Duration::from_secs(1);
@@ -230,22 +230,27 @@ mod tests {
         due.ask
     }
 
+    /// Adds a lease whose first response is due in 6 s.
+    fn hold(keeper: &mut Keeper, id: i64, now: Instant) -> watch::Receiver<LeaseStatus> {
+        let (holder, status) = watch::channel(LeaseStatus::Unconfirmed);
+        keeper.add(id, holder, now, 6 * S);
+        status
+    }
+
     /// Returns a keeper that has sent the first renewal of lease 7, the time of that request, and the lease's holder.
-    fn with_first_request() -> (Keeper, Instant, Arc<Slot>) {
+    fn with_first_request() -> (Keeper, Instant, watch::Receiver<LeaseStatus>) {
         let mut keeper = Keeper::default();
         let t = Instant::now();
-        let slot = Slot::new();
-        keeper.add(7, &slot, t, 6 * S);
+        let status = hold(&mut keeper, 7, t);
         keeper.due(t, false);
-        (keeper, t, slot)
+        (keeper, t, status)
     }
 
     #[test]
     fn the_pace_is_a_third_of_the_ttl_and_requests_do_not_pile_up() {
         let mut keeper = Keeper::default();
         let t = Instant::now();
-        let slot = Slot::new();
-        keeper.add(7, &slot, t, 6 * S);
+        hold(&mut keeper, 7, t);
         assert_eq!(asked(&mut keeper, t), [7]);
         assert_eq!(asked(&mut keeper, t + S), [0; 0]);
         keeper.answer(alive(7, 30), t + S, 0.0);
@@ -259,13 +264,12 @@ mod tests {
     fn who_comes_later_is_answered_as_soon() {
         let mut keeper = Keeper::default();
         let t = Instant::now();
-        let slots = [Slot::new(), Slot::new(), Slot::new()];
-        keeper.add(7, &slots[0], t, 6 * S);
+        hold(&mut keeper, 7, t);
         assert_eq!(asked(&mut keeper, t), [7]);
-        keeper.add(7, &slots[1], t, 6 * S);
+        hold(&mut keeper, 7, t);
         assert_eq!(asked(&mut keeper, t), [0; 0], "it is asked for already");
         keeper.answer(alive(7, 60), t, 0.0);
-        keeper.add(7, &slots[2], t + S, 6 * S);
+        hold(&mut keeper, 7, t + S);
         assert_eq!(asked(&mut keeper, t + S), [7]);
     }
 
@@ -273,10 +277,7 @@ mod tests {
     fn leases_that_are_due_soon_are_asked_for_together() {
         let mut keeper = Keeper::default();
         let t = Instant::now();
-        let slots = [7, 8, 9].map(|id| (id, Slot::new()));
-        for (id, slot) in &slots {
-            keeper.add(*id, slot, t, 6 * S);
-        }
+        let _statuses = [7, 8, 9].map(|id| hold(&mut keeper, id, t));
         assert_eq!(asked(&mut keeper, t), [7, 8, 9]);
         keeper.answer(alive(7, 30), t, 0.0);
         keeper.answer(alive(8, 30), t + BATCH_WINDOW, 0.0);
@@ -293,7 +294,7 @@ mod tests {
 
     #[test]
     fn silence_is_noticed_and_the_deadline_counts_from_when_we_asked() {
-        let (mut keeper, t, slot) = with_first_request();
+        let (mut keeper, t, status) = with_first_request();
         keeper.answer(alive(7, 9), t + 2 * S, 0.0);
         assert_eq!(asked(&mut keeper, t + 5 * S), [7]);
         assert!(keeper.due(t + 8 * S, false).must_reopen);
@@ -302,12 +303,12 @@ mod tests {
         // The TTL of 9 s counts from the request at `t`, not from its response at `t` + 2 s.
         keeper.due(t + 9 * S, false);
         assert!(keeper.is_empty());
-        assert_eq!(slot.take_lost(), Some(Error::LeaseLost(7)));
+        assert_eq!(*status.borrow(), LeaseStatus::Lost(Error::LeaseLost(7)));
     }
 
     #[test]
     fn a_repetition_on_another_endpoint_may_take_the_remaining_time() {
-        let (mut keeper, t, _slot) = with_first_request();
+        let (mut keeper, t, _status) = with_first_request();
         keeper.answer(alive(7, 12), t, 0.0);
         assert_eq!(asked(&mut keeper, t + 4 * S), [7]);
         assert!(keeper.due(t + 8 * S, false).must_reopen);
@@ -318,7 +319,7 @@ mod tests {
 
     #[test]
     fn a_stuck_renewal_is_repeated_three_times_on_the_only_endpoint() {
-        let (mut keeper, t, _slot) = with_first_request();
+        let (mut keeper, t, _status) = with_first_request();
         keeper.answer(alive(7, 12), t, 0.0);
         assert_eq!(asked(&mut keeper, t + 4 * S), [7]);
         for seconds in [8, 10, 11] {
@@ -332,9 +333,8 @@ mod tests {
 
     #[test]
     fn a_batch_names_the_timeout_of_its_shortest_lease() {
-        let (mut keeper, t, _slot) = with_first_request();
-        let other = Slot::new();
-        keeper.add(8, &other, t, 3 * S);
+        let (mut keeper, t, _status) = with_first_request();
+        keeper.add(8, Holder::new(LeaseStatus::Unconfirmed), t, 3 * S);
         keeper.on_broken(t);
         let due = keeper.due(t, false);
         assert_eq!((due.ask, due.first_timeout), (vec![7, 8], Some(t + S)));
@@ -344,41 +344,37 @@ mod tests {
     fn a_clock_that_jumps_loses_what_is_over_and_keeps_the_rest() {
         let mut keeper = Keeper::default();
         let t = Instant::now();
-        let short = Slot::new();
-        let long = Slot::new();
-        keeper.add(7, &short, t, 6 * S);
-        keeper.add(8, &long, t, 6 * S);
+        let short = hold(&mut keeper, 7, t);
+        let long = hold(&mut keeper, 8, t);
         keeper.due(t, false);
         keeper.answer(alive(7, 9), t, 0.0);
         keeper.answer(alive(8, 90), t, 0.0);
         // After the process pauses for a minute, lease 7 has expired and the renewal of lease 8 is
         // overdue.
         assert_eq!(asked(&mut keeper, t + 60 * S), [8]);
-        assert_eq!(short.take_lost(), Some(Error::LeaseLost(7)));
+        assert_eq!(*short.borrow(), LeaseStatus::Lost(Error::LeaseLost(7)));
         // The process pauses again before it reads the response, so the new TTL has already
         // elapsed.
         keeper.answer(alive(8, 90), t + 160 * S, 0.0);
         assert_eq!(asked(&mut keeper, t + 160 * S), [0; 0]);
-        assert_eq!(long.take_lost(), Some(Error::LeaseLost(8)));
+        assert_eq!(*long.borrow(), LeaseStatus::Lost(Error::LeaseLost(8)));
         assert!(keeper.is_empty() && keeper.next().is_none());
     }
 
     #[test]
     fn a_lease_that_the_server_does_not_know_is_lost() {
-        let (mut keeper, t, slot) = with_first_request();
+        let (mut keeper, t, status) = with_first_request();
         keeper.answer(alive(7, 0), t, 0.0);
         assert!(keeper.is_empty() && keeper.next().is_none());
-        assert_eq!(slot.take_lost(), Some(Error::LeaseLost(7)));
+        assert_eq!(*status.borrow(), LeaseStatus::Lost(Error::LeaseLost(7)));
     }
 
     #[test]
     fn the_last_holder_takes_the_lease_along() {
         let mut keeper = Keeper::default();
         let t = Instant::now();
-        let one = Slot::new();
-        let two = Slot::new();
-        keeper.add(7, &one, t, 6 * S);
-        keeper.add(7, &two, t, 6 * S);
+        let one = hold(&mut keeper, 7, t);
+        let two = hold(&mut keeper, 7, t);
         drop(one);
         keeper.release(7);
         assert!(!keeper.is_empty());

@@ -9,7 +9,7 @@ use etch_api::pb::etcdserverpb as pb;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::handle::{KeepAlive, Slot};
+use super::handle::{Holder, KeepAlive};
 use super::keeper::Keeper;
 use super::silence::Silence;
 use super::until;
@@ -26,7 +26,7 @@ const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A command from a `KeepAlive` handle to the renewal task.
 pub(super) enum Command {
-    Keep(i64, Arc<Slot>),
+    Keep(i64, Holder),
     /// A handle of the lease with this ID was dropped.
     Release(i64),
 }
@@ -38,20 +38,10 @@ pub(super) fn keep(
     options: CallOptions,
     id: i64,
 ) -> KeepAlive {
-    let slot = Slot::new();
     let core = core.clone();
     let own = hub.clone();
     let run = |options, commands| Task::new(core, own, options, commands).run();
-    hub.send(options, "leases", run, |sender| {
-        let _ = sender.send(Command::Keep(id, slot.clone()));
-        KeepAlive {
-            id,
-            slot: Some(slot),
-            commands: sender.clone(),
-            ended: false,
-            first: pb::LeaseKeepAliveResponse::default(),
-        }
-    })
+    hub.send(options, "leases", run, |commands| KeepAlive::start(id, commands))
 }
 
 struct Task {
@@ -134,11 +124,11 @@ impl Task {
 
     fn command(&mut self, command: Command) {
         match command {
-            Command::Keep(id, slot) => {
+            Command::Keep(id, holder) => {
                 let limit = self.core.config.dial_timeout;
                 let first = if limit.is_zero() { FIRST_RESPONSE_TIMEOUT } else { limit }
                     + Duration::from_secs(1);
-                self.keeper.add(id, &slot, Instant::now(), first);
+                self.keeper.add(id, holder, Instant::now(), first);
             }
             Command::Release(id) => self.keeper.release(id),
         }
