@@ -11,6 +11,7 @@
 mod erased;
 pub(crate) mod hub;
 pub(crate) mod link;
+mod login;
 pub(crate) mod method;
 pub(crate) mod token;
 mod unary;

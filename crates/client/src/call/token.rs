@@ -3,9 +3,6 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use etch_api::Method;
-use etch_api::pb::etcdserverpb as pb;
-
 use super::{CallOptions, Core, Token};
 use crate::config::Config;
 use crate::error::{Error, EtcdError, Result};
@@ -78,13 +75,7 @@ impl Core {
         if self.tokens.generation() != generation {
             return Ok(true);
         }
-        let request = pb::AuthenticateRequest {
-            name: self.config.username.clone(),
-            password: self.config.password.clone(),
-        };
-        // Log in without sending the old token, because the server would refuse a stale token.
-        let answer = self.call_without_token(Method::Authenticate, request).await;
-        let (answer, from): (pb::AuthenticateResponse, _) = match answer {
+        let (answer, from) = match self.log_in(options).await {
             Ok(answered) => answered,
             Err(error) if error.is(EtcdError::AuthNotEnabled) => {
                 self.tokens.set(None);

@@ -184,44 +184,6 @@ impl Core {
         Err(Error::Refused(Refusal::new(Code::ResourceExhausted, why)))
     }
 
-    /// Sends the client's login request, without an auth token. Returns the response and the
-    /// endpoint that answered. The request is retried, because issuing a token twice is harmless.
-    pub(super) async fn call_without_token<Q, A>(
-        &self,
-        method: Method,
-        request: Q,
-    ) -> Result<(A, Arc<Endpoint>)>
-    where
-        Q: Message + Clone + Send + Sync + 'static,
-        A: Message + Default + HasHeader + Send + 'static,
-    {
-        let request = Erased::new::<A>(request);
-        let mut attempts = 0;
-        let mut avoid = None;
-        loop {
-            let picked = self.balancer.pick(avoid.as_ref()).await?;
-            let options = CallOptions::default();
-            let answer = tokio::select! {
-                () = self.until_closed() => return Err(Error::Closed),
-                answer = self.attempt(&picked, &options, None, method, &request, None) => answer,
-            };
-            let error = match answer {
-                Ok(answer) => return Ok((typed(answer), picked.endpoint)),
-                Err(Attempt::NotSent(why)) => Error::NoEndpoint(why),
-                Err(Attempt::NotServing) => self.not_serving(),
-                Err(Attempt::Lost(why)) => Error::Unknown(why),
-                Err(Attempt::Refused(error)) => error,
-            };
-            attempts += 1;
-            let again = error.is_transient() || self.is_for_voters(&error);
-            if !again || attempts >= self.config.max_unary_retries {
-                return Err(error);
-            }
-            avoid = Some(picked.endpoint);
-            self.back_off(attempts).await;
-        }
-    }
-
     async fn attempts(
         &self,
         via: Via<'_>,
@@ -325,7 +287,7 @@ impl Core {
     }
 
     /// Sends the request once.
-    async fn attempt(
+    pub(super) async fn attempt(
         &self,
         picked: &Picked,
         options: &CallOptions,

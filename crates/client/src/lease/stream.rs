@@ -221,7 +221,7 @@ impl Task {
             tokio::select! {
                 renewed = &mut renewing => return renewed,
                 Some(command) = self.commands.recv() => self.command(command),
-                // The stream is closed, and opens on the new connection after the login.
+                // The login moves to the new connection by itself, and the stream follows.
                 () = self.silence.redialed(&self.core.balancer) => {}
                 () = due => self.due(),
             }

@@ -30,6 +30,7 @@ pub(crate) struct Balancer {
 }
 
 /// An endpoint with its connection.
+#[derive(Clone)]
 pub(crate) struct Picked {
     pub endpoint: Arc<Endpoint>,
     pub sender: Wire,

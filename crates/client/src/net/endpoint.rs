@@ -155,6 +155,17 @@ impl Endpoint {
         }
     }
 
+    /// Completes when the endpoint has another open connection than `old`.
+    pub async fn until_replaced(&self, old: &Wire) {
+        loop {
+            let connected = self.connected.notified();
+            if self.sender().is_some_and(|current| !current.is_same(old)) {
+                return;
+            }
+            connected.await;
+        }
+    }
+
     /// Dials a new connection for all later calls, because the member behind the present connection
     /// may have failed. Running calls stay on their connection. Returns whether the endpoint has a
     /// new connection. Dropping the future ends the attempts.

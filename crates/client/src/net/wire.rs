@@ -47,6 +47,11 @@ impl Wire {
         (Wire { sender, in_use }, why)
     }
 
+    /// Whether both values use the same connection.
+    pub fn is_same(&self, other: &Wire) -> bool {
+        self.in_use.same_channel(&other.in_use)
+    }
+
     /// Whether the connection accepts no more calls.
     pub fn is_closed(&self) -> bool {
         self.sender.is_closed()

@@ -10,6 +10,7 @@ mod late_writes;
 mod layers;
 mod lease;
 mod limits;
+mod login;
 mod manual;
 mod observe;
 mod one_endpoint;

@@ -22,6 +22,8 @@ pub struct Mock {
 pub struct Call {
     /// The number of calls that the mock server received before this call.
     pub number: usize,
+    /// The request's path and metadata.
+    pub head: http::request::Parts,
     requests: RecvStream,
     buffer: BytesMut,
     respond: SendResponse<Bytes>,
@@ -45,9 +47,11 @@ impl Mock {
                 tokio::spawn(async move {
                     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
                     while let Some(Ok((request, respond))) = connection.accept().await {
+                        let (head, requests) = request.into_parts();
                         let call = Call {
                             number: calls.fetch_add(1, Ordering::SeqCst),
-                            requests: request.into_body(),
+                            head,
+                            requests,
                             buffer: BytesMut::new(),
                             respond,
                             answers: None,
