@@ -4,6 +4,7 @@ import { call, post } from './api.js';
 import { fromBase64, show, toBase64 } from './bytes.js';
 import { confirm, h, problem, replace, table } from './dom.js';
 import { bytes } from './format.js';
+import { Previews } from './previews.js';
 import { difference, valueCard } from './value.js';
 
 /** @typedef {{ revision: number, version: number | null, size: number | null }} Version `null` for a deletion */
@@ -23,6 +24,7 @@ export function keyHistory(key, signal, putBack) {
   /** @type {Version[]} */
   let versions = [];
   let compacted = 0;
+  const previews = new Previews();
   const fail = /** @param {unknown} error */ (error) => signal.aborted || replace(detail, problem(error));
 
   /**
@@ -66,14 +68,18 @@ export function keyHistory(key, signal, putBack) {
     const action = /** @type {const} */ ('action');
     const columns = [
       { title: 'Revision' },
+      { title: 'Value' },
       { title: 'Version', kind: number },
       { title: 'Stored size', kind: number },
       { title: '', kind: action },
     ];
-    const rows = versions.map(({ revision, version, size }) => {
+    const kvs = versions.map(({ revision }) => ({ key: toBase64(key), mod_revision: String(revision) }));
+    const values = previews.cells(kvs, signal);
+    const rows = versions.map(({ revision, version, size }, at) => {
       const onclick = () => showValue(revision).catch(fail);
       const open = h('button', { type: 'button', onclick, 'data-focus': revision }, 'View');
-      return size === null ? [String(revision), 'deleted'] : [String(revision), version, bytes(size), open];
+      const cells = size === null ? ['deleted'] : [values.get(kvs[at]), version, bytes(size), open];
+      return [String(revision), ...cells];
     });
     const older = () => load((versions.at(-1)?.revision ?? 0) - 1).catch(fail);
     replace(

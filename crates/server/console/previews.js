@@ -1,10 +1,10 @@
-// The beginnings of values in the list of keys. The server cuts the values, and hides Secrets.
+// The beginnings of values in the list of keys and in a history. The server cuts the values, and hides Secrets.
 
 import { post } from './api.js';
 import { asEditable, fromBase64, show, visible } from './bytes.js';
 import { h } from './dom.js';
 
-/** @typedef {import('./watch.js').KeyValue} KeyValue */
+/** @typedef {Pick<import('./watch.js').KeyValue, 'key' | 'mod_revision'>} KeyValue */
 /** @typedef {{ label?: string, start?: string, isCut?: boolean } | null} Preview `start` is in base64 */
 
 /** The most keys that the server accepts in one request. */
@@ -22,7 +22,8 @@ export class Previews {
 
   /**
    * Returns a table cell for each key, and fills the new cells in the background.
-   * @param {KeyValue[]} kvs
+   * @template {KeyValue} T
+   * @param {T[]} kvs
    * @param {AbortSignal} signal
    */
   cells(kvs, signal) {
@@ -42,8 +43,10 @@ export class Previews {
  */
 async function fill(cells, signal) {
   while (cells.length > 0) {
+    const batch = cells.slice(0, BATCH).map(([kv]) => kv);
+    const request = { keys: batch.map((kv) => kv.key), revisions: batch.map((kv) => Number(kv.mod_revision)) };
     /** @type {Preview[]} */
-    const previews = await post('/api/previews', { keys: cells.slice(0, BATCH).map(([kv]) => kv.key) }, signal);
+    const previews = await post('/api/previews', request, signal);
     // The server answers only for the first keys if their values are large.
     for (const [at, [, cell]] of cells.splice(0, previews.length).entries()) {
       cell.textContent = describe(previews[at]);

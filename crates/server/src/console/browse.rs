@@ -58,8 +58,9 @@ struct Request {
     after: Option<Base64>,
     /// For `/api/sizes`: each key, and whether it is a prefix.
     names: Vec<(Base64, bool)>,
-    /// For `/api/previews`: the keys whose values are shown.
+    /// For `/api/previews`: the keys whose values are shown, and optionally the revision of each.
     keys: Vec<Base64>,
+    revisions: Vec<i64>,
     /// For `/api/show`: the value to display or to compare with `before`. `None` means that the key
     /// does not exist.
     value: Option<Base64>,
@@ -128,7 +129,7 @@ pub async fn answer(
         "/api/previews" => {
             request.keys.iter().try_for_each(|key| range(key, false).map(drop))?;
             let keys: Vec<Bytes> = request.keys.into_iter().map(|key| key.0).collect();
-            pool.run(move || previews(&store, &keys)).await
+            pool.run(move || previews(&store, &keys, &request.revisions)).await
         }
         "/api/sizes" => {
             let size = |(key, is_prefix): &(Base64, bool)| {
