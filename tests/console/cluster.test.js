@@ -146,6 +146,7 @@ test('keys are found by a part of their name, among more than one request looks 
   page.setDefaultTimeout(60_000);
   await page.getByLabel('Separator').selectOption(':');
   await page.getByRole('row', { name: /^job: 150,000 [\d.]+ MB/ }).waitFor();
+  await page.getByLabel('Search by').selectOption('Name contains');
   await page.getByLabel('Name contains').fill('14999');
   await page.keyboard.press('Enter');
   await page.getByText('12 keys with 14999', { exact: true }).waitFor();
@@ -193,7 +194,7 @@ test('a deleted key shows its last value, and a user who may write puts it back'
   const authorization = (await page.evaluate(() => sessionStorage.getItem('token'))) ?? '';
   for (const [route, request] of Object.entries({
     versions: { key: btoa(SECRET) },
-    previews: { keys: [btoa(POD)] },
+    previews: { keys: [btoa(POD)], revisions: [2] },
     search: { part: btoa('web') },
     sizes: { names: [[btoa('/registry/'), true]] },
   })) {
@@ -251,8 +252,7 @@ test('the overview shows all members, one that is down, a restart, and a lost le
   await look(page, 'cluster');
   assert.deepEqual((await page.locator('[data-title=Role]').allTextContents()).sort(), ['Leader', 'Voter', 'Voter']);
   await page.getByRole('heading', { name: 'Load on db1' }).waitFor();
-  const plot = page.locator('.chart').first();
-  assert.ok(await plot.evaluate((first) => first.getBoundingClientRect().top < innerHeight), 'on the first screen');
+  assert.ok(await events.evaluate((table) => table.getBoundingClientRect().top < innerHeight), 'on the first screen');
 
   const isLeader = (await row('db3').textContent())?.includes('Leader');
   const [name, behind, other] = isLeader ? ['db2', members[1], members[2]] : ['db3', members[2], members[1]];

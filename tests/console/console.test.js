@@ -371,6 +371,38 @@ test('the list of keys shows the start of each value, and the browser gets no mo
   await done();
 });
 
+test('the history shows the start of each version as text, and hides Secrets', async (t) => {
+  const alone = await Server.start();
+  t.after(() => alone.stop());
+  const secret = '{"apiVersion":"v1","kind":"Secret","stringData":{"a":"hunter2"}}';
+  await alone.put('a', 'compacted');
+  await alone.put('a', 'older than the compaction');
+  await alone.put('b', 'x');
+  alone.ctl('compaction', '--physical', '4');
+  for (const value of [MARKUP, secret, Uint8Array.of(1, 254)]) {
+    await alone.put('a', value);
+  }
+  alone.ctl('del', 'a');
+  await alone.put('a', 'newest');
+  const { page, done } = await visit(alone, '#/key/a');
+  const values = page.getByRole('table', { name: 'History' }).locator('[data-title=Value]');
+  await values.getByText('older than the compaction').waitFor();
+  assert.deepEqual(await values.allTextContents(), [
+    'newest',
+    'deleted',
+    '\\x01\\xfe',
+    '(hidden)',
+    MARKUP,
+    'older than the compaction',
+  ]);
+  await look(page, 'history');
+  await done();
+
+  const body = JSON.stringify({ keys: Array(3).fill(btoa('a')), revisions: [2, 6, 99] });
+  const answer = await fetch(`${alone.console}/api/previews`, { method: 'POST', body });
+  assert.deepEqual(await answer.json(), [null, { label: 'hidden' }, null]);
+});
+
 test('what was typed is there after a login that came between', async () => {
   closed.ctl('--user=root:r', 'put', 'shop/note', 'old');
   const { page, done } = await visit(closed, '#/key/shop/note');
@@ -416,6 +448,7 @@ test('deleted keys are listed, and Back returns to the search', async () => {
   await page.getByLabel('Deleted keys').check();
   await page.getByRole('button', { name: 'Search on' }).click();
   await page.getByText('202 deleted keys', { exact: true }).waitFor();
+  await page.getByLabel('Search by').selectOption('Name contains');
   await page.getByLabel('Name contains').fill('-77');
   await page.keyboard.press('Enter');
   await page.getByText('1 deleted key with -77').waitFor();
@@ -423,6 +456,10 @@ test('deleted keys are listed, and Back returns to the search', async () => {
   await page.getByLabel('Value', { exact: true }).getByText('last').waitFor();
   await page.goBack();
   await page.getByText('1 deleted key with -77').waitFor();
+  await page.getByLabel('Search by').selectOption('Prefix');
+  await page.getByLabel('Prefix').fill('gone/web-20');
+  await page.keyboard.press('Enter');
+  await page.getByText('4 deleted keys', { exact: true }).waitFor();
   await done();
 });
 
@@ -442,6 +479,7 @@ test('a restricted user is offered what its roles allow, and is asked before Edi
   assert.equal(await page.getByRole('button', { name: /Edit|Delete|Put back/ }).count(), 0);
   await page.getByRole('link', { name: 'Leases' }).click();
   await page.getByRole('link', { name: 'Go to your keys' }).click();
+  await page.getByLabel('Search by').selectOption('Name contains');
   await page.getByLabel('Name contains').fill('news');
   await page.keyboard.press('Enter');
   await page.getByText('2 keys with news').waitFor();

@@ -83,17 +83,33 @@ async function list(prefix, most, signal) {
  */
 export async function keys(view, signal, { argument: prefix, session }) {
   const granted = await grants(session, signal);
-  const field = h('input', {
-    id: 'search',
-    value: show(prefix),
-    spellcheck: 'false',
-    autocomplete: 'off',
-    autocapitalize: 'off',
-    placeholder: 'all keys',
-  });
-  const go = /** @param {Event} event */ (event) => {
+  // The browser's Back returns to a search.
+  /** @type {{ part?: string, deleted?: boolean }} */
+  const earlier = history.state ?? {};
+  const field = h('input', { id: 'search', spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off' });
+  const mode = h(
+    'select',
+    { 'aria-label': 'Search by', onchange: () => changeMode() },
+    h('option', {}, 'Prefix'),
+    h('option', { selected: !!earlier.part }, 'Name contains'),
+  );
+  const isByPrefix = () => mode.selectedIndex === 0;
+  const resetField = (part = '') => {
+    field.setAttribute('aria-label', mode.value);
+    field.value = isByPrefix() ? show(prefix) : part;
+    field.placeholder = isByPrefix() || prefix.length === 0 ? 'all keys' : `in ${show(prefix)}`;
+  };
+  const changeMode = () => {
+    resetField();
+    find();
+  };
+  const submit = /** @param {Event} event */ (event) => {
     event.preventDefault();
+    if (!isByPrefix() || equal(parse(field.value), prefix)) {
+      return find();
+    }
     location.hash = folderLink(parse(field.value));
+    history.replaceState({ deleted: deleted.checked }, '');
   };
   /** @type {AbortController | null} */
   let watching = null;
@@ -113,64 +129,47 @@ export async function keys(view, signal, { argument: prefix, session }) {
   const changes = h('div', {});
   const listed = h('section', { class: 'card' }, sum, rows);
   const found = h('section', { class: 'card rows', hidden: true });
-  const part = h('input', {
-    id: 'part',
-    type: 'search',
-    value: history.state?.part ?? '',
-    spellcheck: 'false',
-    autocomplete: 'off',
-    autocapitalize: 'off',
-  });
   let searching = new AbortController();
-  const find = /** @param {Event} [event] */ (event) => {
-    event?.preventDefault();
+  const find = () => {
     searching.abort();
     searching = new AbortController();
-    // The browser's Back returns to this search.
-    history.replaceState({ part: part.value, deleted: deleted.checked }, '');
-    const isOn = part.value !== '' || deleted.checked;
+    const part = isByPrefix() ? '' : field.value;
+    history.replaceState({ part, deleted: deleted.checked }, '');
+    const isOn = part !== '' || deleted.checked;
     [found.hidden, listed.hidden] = [!isOn, isOn];
     replace(found, h('p', { class: 'sum' }, 'Searching…'));
-    const query = { ranges: readable(granted, prefix), part: parse(part.value), deleted: deleted.checked };
+    const query = { ranges: readable(granted, prefix), part: parse(part), deleted: deleted.checked };
     isOn && search(found, query, AbortSignal.any([signal, searching.signal]));
   };
-  const deleted = h('input', { type: 'checkbox', onchange: find });
-  deleted.checked = history.state?.deleted ?? false;
+  const deleted = h('input', { type: 'checkbox', checked: earlier.deleted, onchange: submit });
   const option = /** @param {string} one */ (one) => h('option', { selected: one.charCodeAt(0) === separator() }, one);
   const regroup = () => {
     setSeparator(separators.value);
     replace(folders, ...path(prefix));
     load();
   };
-  const separators = h('select', { id: 'separator', onchange: regroup }, ...SEPARATORS.map(option));
+  const separators = h('select', { onchange: regroup }, ...SEPARATORS.map(option));
   const folders = h('nav', { 'aria-label': 'Folders', class: 'path' }, ...path(prefix));
   replace(
     view,
     h('h1', { class: 'hidden' }, 'Keys'),
     h(
       'form',
-      { class: 'bar', onsubmit: go },
-      h('label', { for: 'search' }, 'Prefix'),
+      { class: 'bar', role: 'search', onsubmit: submit },
+      mode,
       field,
-      h('button', {}, 'Show'),
-      live,
-      granted.some((grant) => grant.write) && h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key'),
-    ),
-    h(
-      'form',
-      { class: 'bar', role: 'search', onsubmit: find },
-      h('label', { for: 'part' }, 'Name contains'),
-      part,
       h('button', {}, 'Search'),
       h('label', { class: 'check' }, deleted, 'Deleted keys'),
-      h('label', { for: 'separator' }, 'Separator'),
-      separators,
+      h('label', { class: 'check' }, 'Separator', separators),
+      live,
+      granted.some((grant) => grant.write) && h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key'),
     ),
     prefix.length > 0 && folders,
     changes,
     found,
     listed,
   );
+  resetField(earlier.part);
   find();
 
   let most = PAGE;
