@@ -4,15 +4,25 @@ package interop
 
 import (
 	"fmt"
+	"maps"
+	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/server/v3/storage/wal"
+	"go.uber.org/zap"
+	"google.golang.org/protobuf/proto"
 )
 
 // TestDiscoveryRetriesEachStep: each member's user lacks the permission for one step, until the user gets the role root.
@@ -137,4 +147,73 @@ func TestJoinRefusesBadAnswers(t *testing.T) {
 		s.says(t, "failed to unmarshal response", "/version")
 		s.says(t, "failed to", "response", "/downgrade/enabled")
 	})
+}
+
+// TestJoinerRestartsWithoutItsFlags: Talos and k0s drop the flags of a join as soon as the member has files, even if no
+// leader has reached it.
+func TestJoinerRestartsWithoutItsFlags(t *testing.T) {
+	onBoth(t, func(t *testing.T, program string) {
+		for _, keepsList := range []bool{false, true} {
+			first := startCluster(t, []string{"etch"})[0]
+			client := newClient(t, first)
+			putAll(t, client, "key=value")
+			s := newMember(t, program, "joiner")
+			own := slices.Clip(s.Own)
+			ok[*clientv3.MemberAddResponse](t)(client.MemberAddAsLearner(timeout(), []string{s.peer()}))
+
+			// The joiner takes the list of members from a mock, while the leader is down.
+			pages := map[string]*httptest.ResponseRecorder{}
+			for _, path := range []string{"/members", "/version", "/downgrade/enabled"} {
+				pages[path] = httptest.NewRecorder()
+				leader := httputil.NewSingleHostReverseProxy(ok[*url.URL](t)(url.Parse(first.peer())))
+				leader.ServeHTTP(pages[path], httptest.NewRequest("GET", first.peer()+path, nil))
+			}
+			first.Stop(t, syscall.SIGKILL)
+			mock := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if page := pages[r.URL.Path]; page != nil {
+					maps.Copy(w.Header(), page.Header())
+					w.Write(page.Body.Bytes())
+				} else {
+					w.WriteHeader(http.StatusServiceUnavailable)
+				}
+			})}
+			go mock.Serve(ok[net.Listener](t)(net.Listen("tcp", strings.TrimPrefix(first.peer(), "http://"))))
+			s.Own = append(own, listed(first, s), "--initial-cluster-state=existing")
+			s.Launch(t)
+			s.says(t, "starting local member")
+			s.Stop(t, syscall.SIGKILL)
+			fine(t, mock.Close())
+
+			s.Own = own
+			if keepsList {
+				s.Own = append(own, listed(first, s))
+			}
+			s.Launch(t)
+			first.Start(t)
+			fine(t, s.awaitReady())
+			if r := ok[*clientv3.GetResponse](t)(newClient(t, s).Get(timeout(), "key", clientv3.WithSerializable())); r.Count != 1 {
+				t.Fatalf("the joiner serves an empty cluster\n%s", s.Log.Tail())
+			}
+		}
+	})
+}
+
+// TestInterruptedCreation: a log that has only its header is created again, unless the flags give other IDs.
+func TestInterruptedCreation(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	ids := ok[*clientv3.GetResponse](t)(newClient(t, s).Get(timeout(), "key")).Header
+	s.Stop(t, syscall.SIGKILL)
+	fine(t, os.RemoveAll(s.Dir))
+	metadata := ok[[]byte](t)(proto.Marshal(&pb.Metadata{NodeID: &ids.MemberId, ClusterID: &ids.ClusterId}))
+	fine(t, ok[*wal.WAL](t)(wal.Create(zap.NewNop(), filepath.Join(s.Dir, "member", "wal"), metadata)).Close())
+
+	s.Args = []string{"--initial-cluster-token=other"}
+	s.Launch(t)
+	s.says(t, "belongs to another cluster than the flags would create")
+	s.Stop(t, syscall.SIGKILL)
+
+	s.Args = nil
+	s.Start(t)
+	putAll(t, newClient(t, s), "key=value")
 }

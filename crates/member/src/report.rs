@@ -1,7 +1,9 @@
 //! What a start logs about the data directory: what recovery has found and changed, and where the
 //! flags contradict the stored members.
 
+use std::fs;
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use etch_config::{Config, Url, urls};
@@ -75,6 +77,45 @@ pub fn data_nearby(config: &Config, disk: &dyn Disk, log: &Logger) {
         "data-dir" => config.data_dir,
         "found-data-dirs" => found.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>(),
     );
+}
+
+/// Explains why a member whose flags ask for a new cluster does not create one.
+pub fn waits_to_join(wal_dir: &Path, log: &Logger) {
+    log_warn!(
+        log,
+        "the WAL has no entries yet, and belongs to another cluster than the flags would create; waiting for the \
+         leader of that cluster. To create a new cluster instead, start on an empty data directory",
+        "wal-dir" => wal_dir.display().to_string(),
+    );
+}
+
+/// Warns in etcd's words if other users have access to `snap_dir`, `member` or the data directory.
+pub fn wide_permissions(snap_dir: &Path, log: &Logger) {
+    for dir in snap_dir.ancestors().take(3) {
+        // Lossy: the recovery creates a missing directory, and reports other errors.
+        let Ok(metadata) = fs::metadata(dir) else { continue };
+        if metadata.is_dir() && metadata.mode() & 0o077 != 0 {
+            let error = format!(
+                "directory {} exist, but the permission is \"{}\". The recommended permission is \"-rwx------\" to \
+                 prevent possible unprivileged access to the data",
+                etch_gotext::quote(dir.as_os_str().as_encoded_bytes()),
+                directory_mode(metadata.mode()),
+            );
+            log_warn!(log, "check file permission", "error" => error);
+        }
+    }
+}
+
+/// Formats the mode of a directory as Go does.
+fn directory_mode(mode: u32) -> String {
+    let special = "ugt".chars().zip([0o4000, 0o2000, 0o1000]).filter(|(_, bit)| mode & bit != 0);
+    let permissions = "rwxrwxrwx".chars().enumerate();
+    let mut text = String::from("d");
+    text.extend(special.map(|(letter, _)| letter));
+    text.extend(
+        permissions.map(|(at, letter)| if mode & (0o400 >> at) == 0 { '-' } else { letter }),
+    );
+    text
 }
 
 fn forced(recovered: &Recovered, log: &Logger) {

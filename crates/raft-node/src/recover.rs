@@ -59,7 +59,7 @@ pub struct Recovery {
     /// The id of the running cluster that has added this member. The member's log then begins
     /// empty, and the leader fills it.
     pub joins: Option<u64>,
-    /// Whether a new directory may be created.
+    /// Whether a blank log may be replaced. If not, the member opens it, and waits for a leader.
     pub may_create: bool,
     /// Make this member the only one of a new cluster with the old data (`--force-new-cluster`).
     pub force_new_cluster: bool,
@@ -80,6 +80,16 @@ pub struct Identity {
     pub member: u64,
     /// The cluster id.
     pub cluster: u64,
+}
+
+impl Identity {
+    /// Decodes the metadata of a WAL.
+    fn decode(metadata: &[u8]) -> Result<Self, RecoverError> {
+        let ids = Metadata::decode(metadata).map_err(|e| {
+            RecoverError::Mismatch(format!("the WAL's metadata cannot be read: {e}"))
+        })?;
+        Ok(Self { member: ids.node_id(), cluster: ids.cluster_id() })
+    }
 }
 
 /// The result of recovery.
@@ -225,31 +235,37 @@ impl Recovery {
         Ok(recovered)
     }
 
-    /// Whether the directory records no cluster yet, so that the flags must name one.
+    /// Whether the directory has no log, or a blank log that may be replaced.
     ///
     /// # Errors
     /// The existing WAL cannot be read.
     pub fn has_no_cluster(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        Ok(!self.has_wal(disk)? || self.may_create && self.is_blank(disk)?)
+        Ok(!self.has_wal(disk)? || self.may_create && self.blank_log(disk)?.is_some())
     }
 
-    /// Whether a first start was interrupted before its first entry was durable. Such a log has no members and would
-    /// wait for a leader forever, so it is created again.
-    fn is_blank(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+    /// Returns the ids in the log, if there is a log and it has no entry, term or snapshot.
+    ///
+    /// A member that joins has such a log until a leader reaches it. An interrupted creation of a cluster also leaves
+    /// one, which no leader may ever fill. Only the ids show the difference.
+    ///
+    /// # Errors
+    /// The existing WAL cannot be read.
+    pub fn blank_log(&self, disk: &dyn Disk) -> Result<Option<Identity>, RecoverError> {
         // Checking the last hard state first avoids a pass over the whole log.
-        if wal::last_hard_state(disk, &self.wal_dir)?.term() > 0 {
-            return Ok(false);
+        if !self.has_wal(disk)? || wal::last_hard_state(disk, &self.wal_dir)?.term() > 0 {
+            return Ok(None);
         }
         // After a leader's snapshot the log has a gap, and cannot be read from its beginning.
         let newest = wal::valid_snapshots(disk, &self.wal_dir)?.pop();
         if newest.is_some_and(|snapshot| snapshot.index() > 0) {
-            return Ok(false);
+            return Ok(None);
         }
-        let found = wal::replay(disk, &self.wal_dir, &walpb::Snapshot::of(0, 0, None), &mut ());
-        match found {
-            Ok(log) => Ok(log.last_index == 0 && log.hard_state.term() == 0),
-            // The first segments of the WAL were purged, so the WAL is not blank.
-            Err(WalError::NotFound { .. } | WalError::SnapshotNotFound { .. }) => Ok(false),
+        match wal::replay(disk, &self.wal_dir, &walpb::Snapshot::of(0, 0, None), &mut ()) {
+            Ok(log) if log.last_index == 0 && log.hard_state.term() == 0 => {
+                Identity::decode(&log.metadata).map(Some)
+            }
+            // If the first segments of the WAL were purged, the WAL is not blank.
+            Ok(_) | Err(WalError::NotFound { .. } | WalError::SnapshotNotFound { .. }) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -465,10 +481,7 @@ impl Recovery {
             )));
         }
         self.sync_new_directories(disk.as_ref())?;
-        let metadata = Metadata::decode(found.metadata.clone()).map_err(|e| {
-            RecoverError::Mismatch(format!("the WAL's metadata cannot be read: {e}"))
-        })?;
-        let identity = Identity { member: metadata.node_id(), cluster: metadata.cluster_id() };
+        let identity = Identity::decode(&found.metadata)?;
         let configuration = self.configuration(disk, &at, &found, &state)?;
         // Up to 3.6 etcd took the membership from the log, and some releases left a different table in the B+tree. From
         // 3.7 on the table is authoritative, in etcd and here.

@@ -18,6 +18,7 @@ use etch_config::{Config, urls};
 use etch_net::InitialCluster;
 use etch_os::log_warn;
 use etch_os::logging::Logger;
+use etch_raft_node::Identity;
 use etch_state::members::{Member, cluster_id};
 use futures_util::future::join_all;
 
@@ -58,6 +59,24 @@ pub fn find_cluster(
     log: &Logger,
 ) -> anyhow::Result<Origin> {
     block_on(|| find(config, client, &SystemResolver, log))
+}
+
+/// Whether the flags may create a cluster in which this member has the ids `stored`. With DNS or a
+/// discovery service, only [`find_cluster`] can rule that out.
+pub fn may_create(config: &Config, stored: Identity) -> bool {
+    if !config.discovery.endpoints.is_empty() || !config.discovery.srv.is_empty() {
+        return true;
+    }
+    let Ok(initial) = InitialCluster::parse(&config.initial_cluster) else { return false };
+    founders(&initial, &config.initial_cluster_token)
+        .and_then(|founders| take_ours(founders, &config.name))
+        .is_ok_and(|(us, others)| founder_identity(&us, &others) == stored)
+}
+
+/// The ids of the member `us` in the cluster that it creates with the `others`.
+pub fn founder_identity(us: &Member, others: &[Member]) -> Identity {
+    let founders: Vec<Member> = others.iter().chain([us]).cloned().collect();
+    Identity { member: us.id, cluster: cluster_id(&founders) }
 }
 
 /// Refuses `--force-new-cluster` if one of the `others` is in this cluster and has a leader. It
@@ -204,8 +223,7 @@ async fn check_never_bootstrapped(
             config.data_dir
         );
     }
-    let founders: Vec<Member> = others.iter().chain([us]).cloned().collect();
-    let cluster = cluster_id(&founders);
+    let cluster = founder_identity(us, others).cluster;
     answers.iter().try_for_each(|running| check_not_added(us, running))?;
     let mut of_our_cluster = answers.iter().filter(|running| running.cluster == cluster);
     of_our_cluster.try_for_each(|running| check_not_removed(us, running))?;

@@ -13,7 +13,7 @@ use etch_disk::wal::WalError;
 use etch_os::logging::Logger;
 use etch_raft_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
 use etch_raft_transport::Client;
-use etch_state::members::{Member as MemberRow, cluster_id};
+use etch_state::members::Member as MemberRow;
 
 pub use self::running::{Running, Stopped};
 pub use self::settings::{disk, recovery};
@@ -33,6 +33,8 @@ pub struct Startup<'a> {
     dialer: Arc<MemberDialer>,
     /// Whether the data directory holds no member yet.
     is_new: bool,
+    /// The ids in a log without entries, if the flags ask for a new cluster.
+    blank_log: Option<Identity>,
     /// The members of the cluster that this one joins. It must answer them before it knows them from the log.
     remotes: Vec<MemberRow>,
 }
@@ -45,9 +47,17 @@ impl<'a> Startup<'a> {
         log: &'a Logger,
     ) -> Result<Self, StartError> {
         let disk = disk(config);
-        let recovery = recovery(config, memory)?;
+        let mut recovery = recovery(config, memory)?;
+        let mut blank_log = None;
+        if recovery.may_create && !config.mode().joins_by_itself() {
+            blank_log = recovery.blank_log(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
+            // A member that has joined may restart without the flags of the join. Its log has other
+            // ids than the flags give, and replacing it would create a second cluster.
+            recovery.may_create = blank_log.is_some_and(|stored| join::may_create(config, stored));
+        }
         let is_new = recovery.has_no_cluster(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
+        report::wide_permissions(&recovery.snap_dir, log);
         if is_new && config.mode().is_member() {
             report::data_nearby(config, disk.as_ref(), log);
         }
@@ -58,7 +68,7 @@ impl<'a> Startup<'a> {
             check_not_marked(&recovery, disk.as_ref())?;
         }
         let dialer = peers::dialer(config, log)?;
-        Ok(Self { config, log, disk, recovery, dialer, is_new, remotes: Vec::new() })
+        Ok(Self { config, log, disk, recovery, dialer, is_new, blank_log, remotes: Vec::new() })
     }
 
     /// Continues with `config`, which may differ only in the advertised client URLs.
@@ -83,6 +93,9 @@ impl<'a> Startup<'a> {
         let recovery = &self.recovery;
         let log = self.log;
         report::recovered(&recovered, log);
+        if self.blank_log.is_some() && !recovered.is_new && recovered.forced.is_none() {
+            report::waits_to_join(&recovery.wal_dir, log);
+        }
         let us = recovered.identity.member;
         if !self.is_new && recovered.founders == [us] {
             check_alone(SoleFounder { identity: recovered.identity, is_empty: false })?;
@@ -141,11 +154,13 @@ impl<'a> Startup<'a> {
     ) -> anyhow::Result<()> {
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {
-                // Check before creating the data directory, which would prevent joining an existing
-                // cluster that has this member.
-                if others.is_empty() {
-                    let cluster = cluster_id(std::slice::from_ref(&us));
-                    let identity = Identity { member: us.id, cluster };
+                let identity = join::founder_identity(&us, &others);
+                if self.blank_log.is_some_and(|stored| stored != identity) {
+                    // Discovery has found another cluster than the one that this member has joined.
+                    self.recovery.may_create = false;
+                } else if others.is_empty() {
+                    // Check before creating the data directory, which would prevent joining an
+                    // existing cluster that has this member.
                     check_alone(SoleFounder { identity, is_empty: true })?;
                 }
                 (self.recovery.new_member, self.recovery.others) = (us, others);

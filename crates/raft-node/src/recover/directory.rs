@@ -53,7 +53,7 @@ impl Recovery {
             Ok(self.marked(disk)?.is_none()
                 && !exists(disk, &self.member_dir().with_file_name(snap::RESTORING))?
                 && self.has_blank_database(disk).map_err(at(&self.db()))?
-                && (!self.has_wal(disk)? || self.is_blank(disk)?))
+                && (!self.has_wal(disk)? || self.blank_log(disk)?.is_some()))
         };
         check().unwrap_or(false)
     }
