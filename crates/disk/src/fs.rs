@@ -19,6 +19,7 @@ pub mod real;
 mod residency;
 
 pub(crate) use map::prefetch;
+pub use map::probe_page_cache;
 #[cfg(any(test, feature = "mem-fs"))]
 pub use mem::MemDisk;
 pub use real::RealDisk;

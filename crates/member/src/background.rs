@@ -1,5 +1,4 @@
-//! A thread pool for slow work that no write waits for, with a limit on concurrent jobs. Its
-//! threads keep the process's priority, since a client waits for each job.
+//! A thread pool for slow work that no write waits for, with a limit on concurrent jobs.
 
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -91,18 +90,7 @@ impl<T: Send + 'static> Drop for DropInBackground<T> {
 
 #[cfg(test)]
 mod tests {
-    use rustix::process::getpriority_process;
-
     use super::*;
-
-    #[tokio::test]
-    async fn work_has_the_priority_of_the_process() {
-        let ours = getpriority_process(None).unwrap();
-        let its = BackgroundPool::new("test", &ThreadGroup::default())
-            .run(|| getpriority_process(None).unwrap())
-            .await;
-        assert_eq!(its.unwrap(), ours);
-    }
 
     #[tokio::test]
     async fn a_running_job_holds_one_permit() {

@@ -23,6 +23,8 @@ pub fn start(
     on_event: OnEvent,
 ) -> Result<(Threads, Vec<String>), Cause> {
     crate::ports::accept::check_threads(config.threads)?;
+    // If a filter forbids this call, a move from etcd must stop at the first member, with its data unchanged.
+    etch_disk::fs::probe_page_cache();
     if config.mode().is_member() {
         replica::check_unused(config.data_dir.as_ref())?;
     }

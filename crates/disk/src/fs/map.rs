@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
-use memmap2::{Advice, Mmap, MmapOptions};
+use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 
 use super::Mapping;
 use super::residency::{GROUP_PAGES, Residency};
@@ -104,6 +104,16 @@ impl Mapping for RealMapping {
     fn set_time(&self, now_s: u64) {
         self.residency.set_time(now_s);
     }
+}
+
+/// Calls `mincore` once, and ignores the result. If a system call filter kills the process at that
+/// call, it does so now, and not at some later read.
+pub fn probe_page_cache() {
+    let Ok(map) = MmapOptions::new().len(1).map_anon().and_then(MmapMut::make_read_only) else {
+        return;
+    };
+    let page_shift = rustix::param::page_size().ilog2();
+    RealMapping { map: Some(map), residency: Residency::new(1), page_shift }.cached_pages(0);
 }
 
 /// The maximum number of bytes that `prefetch` requests: one typical page.

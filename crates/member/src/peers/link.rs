@@ -11,7 +11,7 @@ use etch_state::members::Members;
 
 use super::receive::Receiver;
 use super::received::Received;
-use super::{FailedSnapshots, low_priority, v2_content};
+use super::{FailedSnapshots, snapshot_threads, v2_content};
 use crate::inbox::{Command, Inbox};
 use crate::lifecycle::{End, Lifecycle};
 
@@ -81,7 +81,7 @@ impl Owner for Link {
     }
 
     fn in_background(&self, job: Job) {
-        low_priority::run(&self.lifecycle.threads, job);
+        snapshot_threads::run(&self.lifecycle.threads, job);
     }
 
     fn log(&self, event: Event) {

@@ -8,11 +8,11 @@ mod dial;
 mod failures;
 pub mod frames;
 mod link;
-pub mod low_priority;
 mod receive;
 mod received;
 pub mod replicas;
 mod send;
+mod snapshot_threads;
 pub mod v2_content;
 
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use etch_raft_node::driver::{Download, InstallStep, Installer};
 use etch_raft_transport::{InstallError, SnapshotBody};
 use tokio::sync::{mpsc, oneshot};
 
-use super::low_priority;
+use super::snapshot_threads;
 use crate::background::BackgroundPool;
 use crate::inbox::{Command, Inbox, answer_channel};
 use crate::metrics::Metrics;
@@ -59,7 +59,6 @@ impl Receiver {
         let metrics = Arc::clone(&self.metrics);
         // One job, so that it runs to its end even if the sender disconnects and this future is dropped.
         let job = move || {
-            low_priority::lower();
             let mut installer = installer.lock().unwrap_or_else(PoisonError::into_inner);
             install(&mut installer, download, message, began, &inbox, &metrics)
         };
@@ -75,7 +74,7 @@ impl Receiver {
         let (result, written) = oneshot::channel();
         // If this future is dropped, the writer thread deletes the file, which takes long for a
         // large one.
-        low_priority::spawn(&self.threads, move || {
+        snapshot_threads::spawn(&self.threads, move || {
             let download = Download::create(disk, &dir, number, &message);
             drop(result.send(download.and_then(|download| write(download, pieces))));
         })?;
@@ -148,11 +147,9 @@ mod tests {
     use etch_raft_transport::PlainBody;
     use etch_state::StateConfig;
     use http_body_util::{BodyExt, Full, Limited};
-    use rustix::process::{Pid, getpriority_process};
 
     use super::*;
     use crate::clock::Clock;
-    use crate::peers::low_priority::NICE;
     use etch_config::Config;
 
     type Callback = etch_raft_node::driver::Callback<Result<bool, etch_raft_node::Refusal>>;
@@ -187,8 +184,8 @@ mod tests {
         })
     }
 
-    /// A receiver in a directory, whose pool has the same name.
-    fn receiver(name: &'static str, dir: &tempfile::TempDir) -> Receiver {
+    /// A receiver in a directory.
+    fn receiver(dir: &tempfile::TempDir) -> Receiver {
         let dir = dir.path();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let state = StateConfig::default();
@@ -196,7 +193,7 @@ mod tests {
         let snapshots = Snapshotter::new(Arc::clone(&disk), dir);
         Receiver {
             snap_dir: dir.to_owned(),
-            pool: BackgroundPool::new(name, &ThreadGroup::default()),
+            pool: BackgroundPool::new("test", &ThreadGroup::default()),
             threads: ThreadGroup::default(),
             installer: Arc::new(Mutex::new(Installer::new(
                 snapshots,
@@ -223,7 +220,7 @@ mod tests {
     #[tokio::test]
     async fn a_body_that_breaks_is_an_error_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let receiver = receiver("broken", &dir);
+        let receiver = receiver(&dir);
         let broken = Limited::new(Full::new(Bytes::from_static(b"too long")), 1);
         let mut body = SnapshotBody::new(Box::pin(broken) as PlainBody, Duration::from_secs(60));
         let error =
@@ -232,28 +229,12 @@ mod tests {
         fs::remove_dir(&receiver.snap_dir).expect("it is empty");
     }
 
-    #[test]
-    fn a_database_is_loaded_with_a_lower_priority() {
-        let dir = tempfile::tempdir().unwrap();
-        let receiver = receiver("low", &dir);
-        let ours = getpriority_process(None).unwrap();
-        let (message, database) = snapshot(&receiver);
-        let answer = receive(&receiver, &message, &database).expect_err("the node is asked");
-        let mut tasks = fs::read_dir("/proc/self/task").unwrap().map(|task| task.unwrap().path());
-        let loads = |task: &PathBuf| fs::read(task.join("comm")).is_ok_and(|name| name == b"low\n");
-        let task = tasks.find(loads).expect("it waits for the answer");
-        let id = task.file_name().unwrap().to_string_lossy().parse().unwrap();
-        assert_eq!(getpriority_process(Pid::from_raw(id)).unwrap(), (ours + NICE).min(19));
-        assert_eq!(getpriority_process(None).unwrap(), ours);
-        drop(answer);
-    }
-
     /// When the sender disconnects, the node may already own the file. A second download with the
     /// same name must not replace the file.
     #[test]
     fn a_sender_that_goes_away_leaves_the_file_to_the_node() {
         let dir = tempfile::tempdir().unwrap();
-        let receiver = receiver("gone", &dir);
+        let receiver = receiver(&dir);
         let (message, database) = snapshot(&receiver);
         let answer = receive(&receiver, &message, &database).expect_err("the node is asked");
         answer(Ok(true));

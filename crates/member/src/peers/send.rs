@@ -15,7 +15,7 @@ use etch_raft_transport::{SnapshotSource, Transport};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-use super::low_priority;
+use super::snapshot_threads;
 use crate::files::has_room;
 use crate::metrics::Metrics;
 use crate::refusal::{Cause, Refusal};
@@ -80,7 +80,7 @@ impl DatabaseStream {
         let size = file.size();
         let (sender, pieces) = mpsc::channel(READ_AHEAD_PIECES);
         let failed = sender.clone();
-        let reading = low_priority::spawn(threads, move || {
+        let reading = snapshot_threads::spawn(threads, move || {
             let began = Instant::now();
             read(file, &dir, &sender);
             metrics.disk.backend_snapshot.observe(began.elapsed());

@@ -200,7 +200,11 @@ fn append(path: &Path, mode: u32) -> io::Result<File> {
 /// Copies the owner and permissions of the rotated file to a new file, so that the same programs
 /// can read it. Failures are ignored.
 fn give_same_access(file: &File, full: &fs::Metadata) {
-    let _ = fchown(file, Some(full.uid()), Some(full.gid()));
+    // A system call filter can kill the process at `fchown`, even if the call changes nothing.
+    // Lossy: after an error the file keeps its owner.
+    if file.metadata().is_ok_and(|new| (new.uid(), new.gid()) != (full.uid(), full.gid())) {
+        let _ = fchown(file, Some(full.uid()), Some(full.gid()));
+    }
     let _ = file.set_permissions(full.permissions());
 }
 

@@ -22,11 +22,6 @@ pub fn limit_unsent(socket: impl AsFd) {
     let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(128 << 10);
 }
 
-/// Raises the nice value of the calling thread only. A failure is ignored.
-pub fn lower_thread_priority(by: i32) {
-    let _ = rustix::process::nice(by);
-}
-
 /// Creates a pipe of up to `size` bytes for [`splice`], and returns its read and write ends.
 /// Returns `None` if no pipe can be created.
 pub fn splice_pipe(size: usize) -> Option<(OwnedFd, OwnedFd)> {

@@ -10,7 +10,7 @@ mod imp;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub(crate) use self::imp::{CAN_SHARE_A_BOUND_PORT, tcp_socket};
-pub use self::imp::{limit_unsent, lower_thread_priority, splice, splice_pipe};
+pub use self::imp::{limit_unsent, splice, splice_pipe};
 
 /// The number of files that the process may have open.
 pub fn file_limit() -> u64 {

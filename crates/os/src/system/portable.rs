@@ -21,9 +21,6 @@ pub fn tcp_socket(family: AddressFamily) -> io::Result<OwnedFd> {
 /// Does nothing: the system's default threshold for resuming a blocked write applies.
 pub fn limit_unsent(_: impl AsFd) {}
 
-/// Does nothing, because on macOS `nice` would lower the priority of the whole process, not only of this thread.
-pub fn lower_thread_priority(_: i32) {}
-
 /// Returns `None`: macOS has no `splice`, so callers copy the data instead.
 pub fn splice_pipe(_: usize) -> Option<(OwnedFd, OwnedFd)> {
     None

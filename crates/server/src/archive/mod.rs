@@ -16,7 +16,6 @@ use etch_archive_store::{Access, Cancel};
 use etch_auto_join::health;
 use etch_config::Config;
 use etch_disk::fs::RealDisk;
-use etch_member::peers::low_priority;
 use etch_member::start;
 use etch_os::{log_error, log_info};
 use etch_raft_node::MemoryShares;
@@ -172,8 +171,7 @@ impl Context {
     }
 }
 
-/// Runs the uploader. The thread keeps normal priority: its work is proportional to the write rate,
-/// and entries that are not yet uploaded would be lost with the cluster.
+/// Runs the uploader.
 fn upload(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> {
     let Some(archive) = context.open()? else { return Ok(()) };
     let mut uploader =
@@ -191,7 +189,6 @@ fn upload(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> {
 }
 
 fn maintain(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> {
-    low_priority::lower();
     let Some(archive) = context.open()? else { return Ok(()) };
     let mut maintainer =
         Maintainer::new(archive, context.settings.clone(), Arc::clone(&context.progress));
