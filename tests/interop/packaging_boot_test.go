@@ -110,6 +110,7 @@ func installs(g *guest) {
 	g.follow(startService)
 	g.expect("stat -c %U:%G:%a /var/lib/etcd /var/lib/etcd/member/snap/db", "etcd:etcd:700\netcd:etcd:600")
 	g.expect("grep ^Seccomp: "+serverProcess+"/status", "Seccomp:\t2")
+	g.expect(showService+"SystemCallErrorNumber", "38") // ENOSYS
 	g.expect("/usr/lib/etch/bin/etcdctl get greeting --print-value-only", "hello")
 	g.must("grep -q 'Copyright.*Tokio' /usr/share/doc/etch/THIRD-PARTY")
 }
