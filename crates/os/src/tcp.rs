@@ -2,7 +2,7 @@
 //! bound, and how keepalive detects a dead peer.
 
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -18,8 +18,9 @@ const BACKLOG: i32 = 4096;
 /// Creates a non-blocking listener on `host:port`.
 ///
 /// As in Go, a host name is bound to its first IPv4 address if it has one, and a wildcard address,
-/// even `0.0.0.0`, accepts both IPv4 and IPv6. `shared` sets `SO_REUSEPORT`, so that other sockets
-/// with that option can listen on the same port.
+/// even `0.0.0.0`, accepts both IPv4 and IPv6. On a system without IPv6, every wildcard address
+/// accepts IPv4. `shared` sets `SO_REUSEPORT`, so that other sockets with that option can listen on
+/// the same port.
 ///
 /// # Errors
 /// Fails if the address is invalid, or cannot be resolved or bound.
@@ -32,14 +33,17 @@ pub fn listen_on(address: &str, shared: bool) -> io::Result<TcpListener> {
     let Some(address) = choose(&found) else {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
     };
-    if address.ip().is_unspecified() {
-        match open((Ipv6Addr::UNSPECIFIED, address.port()).into(), false, shared) {
-            // The system may lack IPv6, so fall back to the IPv4 wildcard.
-            Err(_) if address.is_ipv4() => {}
-            bound => return bound,
-        }
+    if !address.ip().to_canonical().is_unspecified() {
+        return open(address, address.is_ipv6(), shared);
     }
-    open(address, address.is_ipv6(), shared)
+    match open((Ipv6Addr::UNSPECIFIED, address.port()).into(), false, shared) {
+        // The system may lack IPv6. But if the IPv6 port that was asked for is in use, its clients
+        // would reach another program.
+        Err(error) if address.is_ipv4() || error.kind() != io::ErrorKind::AddrInUse => {
+            open((Ipv4Addr::UNSPECIFIED, address.port()).into(), false, shared)
+        }
+        bound => bound,
+    }
 }
 
 /// A reserved loopback port, which the kernel does not assign to sockets that bind port 0.
@@ -140,6 +144,15 @@ mod tests {
                 assert_eq!(seen.ip(), client);
             }
         }
+    }
+
+    #[test]
+    fn an_ipv6_wildcard_does_not_fall_back_if_its_port_is_in_use() {
+        // Without IPv6 there is nothing to test.
+        let Ok(other) = listen_on("[::1]:0", false) else { return };
+        let port = other.local_addr().expect("it is bound").port();
+        let error = listen_on(&format!("[::]:{port}"), false).expect_err("the port is in use");
+        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 
     #[test]
