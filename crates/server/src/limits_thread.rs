@@ -19,6 +19,14 @@ pub fn start(shared: &Arc<Shared>, limits_file: &str) -> anyhow::Result<()> {
     if shared.memory.limit() == 0 && !shared.usage.budgets.have_a_file() {
         return Ok(());
     }
+    if shared.memory.limit() > 0 && !shared.memory.is_measured() {
+        log_warn!(
+            shared.member.log,
+            "the kernel does not report the memory in use apart from mapped files; requests are not refused near the \
+             memory limit",
+            "memory-limit" => shared.memory.limit(),
+        );
+    }
     let own = Arc::clone(shared);
     let path = limits_file.to_owned();
     shared.member.lifecycle.spawn("limits", move || run(&own, &path)).map(drop)

@@ -90,7 +90,7 @@ impl Cgroup {
         Some(limits.filter(|limit| *limit < NO_LIMIT).min().unwrap_or(0))
     }
 
-    /// Bytes in use that the kernel cannot reclaim.
+    /// Bytes in use that the kernel cannot reclaim. `None` if the files do not show the page cache.
     pub fn used(&self) -> Option<u64> {
         let read = |name: &str| fs::read_to_string(self.dir.join(name)).ok();
         let usage = number(&read(self.names.usage)?)?;
@@ -99,7 +99,7 @@ impl Cgroup {
             let (name, bytes) = line.split_once(' ')?;
             self.names.free.contains(&name).then(|| number(bytes))?
         });
-        Some(usage.saturating_sub(free.sum()))
+        free.reduce(u64::saturating_add).map(|free| usage.saturating_sub(free))
     }
 }
 
@@ -164,6 +164,8 @@ mod tests {
         let listed = "5:cpu,cpuacct:/x\n4:memory:/docker/0123\n0::/\n";
         let found = Cgroup::find(root.path(), listed).expect("a limit");
         assert_eq!((found.limit(), found.used()), (Some(5000), Some(3000)));
+        fs::write(root.path().join("memory/memory.stat"), "cache 1\n").expect("written");
+        assert_eq!(found.used(), None, "the page cache would count as used");
         fs::write(root.path().join("memory/memory.limit_in_bytes"), none).expect("written");
         assert_eq!(Cgroup::find(root.path(), "4:memory:/free\n"), None);
         assert_eq!(found.limit(), Some(0));

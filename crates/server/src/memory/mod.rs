@@ -2,7 +2,8 @@
 //! refuses requests near the limit, so that the kernel does not kill the process. This affects only
 //! requests that need a large part of the free memory, so a member still serves all others if its
 //! keys alone take nearly all memory. Memory that is reserved for a request counts before it is
-//! measured, since many can come at once.
+//! measured, since many can come at once. If the kernel does not report the memory in use, only the
+//! reservations count.
 
 mod cgroup;
 
@@ -155,11 +156,11 @@ impl Memory {
             if let Some(limit) = cgroup.limit() {
                 self.limit.store(limit, Ordering::Relaxed);
             }
-            if let Some(all) = cgroup.used() {
+            if let Some((all, own)) = cgroup.used().zip(own) {
                 self.overhead.store(all.saturating_sub(own), Ordering::Relaxed);
             }
         }
-        self.measured(own + self.overhead.load(Ordering::Relaxed));
+        self.measured(own.map_or(0, |own| own + self.overhead.load(Ordering::Relaxed)));
         self.reserved.all.fetch_sub(settled, Ordering::Relaxed);
     }
 
@@ -170,14 +171,21 @@ impl Memory {
         self.is_near.store(is_near, Ordering::Relaxed);
     }
 
-    /// The process's resident memory, without file-backed pages.
-    fn own(&self) -> u64 {
+    /// Whether the kernel reports the memory in use. If not, [`Memory::used`] is 0.
+    pub fn is_measured(&self) -> bool {
+        self.own().is_some()
+    }
+
+    /// The process's resident memory, without file-backed pages. `None` if that is unknown.
+    fn own(&self) -> Option<u64> {
         let mut text = [0; 128];
-        let read = self.statm.as_ref().and_then(|statm| statm.read_at(&mut text, 0).ok());
-        let text = std::str::from_utf8(&text[..read.unwrap_or(0)]).unwrap_or_default();
-        let mut pages = text.split(' ').skip(1).map(|number| number.parse().unwrap_or(0));
-        let (resident, shared): (u64, u64) = (pages.next().unwrap_or(0), pages.next().unwrap_or(0));
-        resident.saturating_sub(shared) * rustix::param::page_size() as u64
+        let read = self.statm.as_ref()?.read_at(&mut text, 0).ok()?;
+        let text = std::str::from_utf8(&text[..read]).ok()?;
+        let mut pages = text.split(' ').skip(1).map(|number| number.parse::<u64>().ok());
+        let (resident, shared) = (pages.next()??, pages.next()??);
+        // On Linux, the program's code always has shared pages. gVisor reports none, and counts the
+        // whole mapping of the database as resident.
+        (shared > 0).then(|| resident.saturating_sub(shared) * rustix::param::page_size() as u64)
     }
 
     /// Whether the limit is so near that every read is checked, not only large ones.
