@@ -58,11 +58,14 @@ impl Reclaimer {
         delete: impl FnOnce() -> T,
     ) -> T {
         let open = |path| OpenOptions::new().write(true).open(path).ok();
-        let mut files: Vec<File> = paths.take(OPEN_FILES_MAX).filter_map(open).collect();
-        let result = delete();
-        // A file that still has a name must stay whole. That can also be a hard link in a backup.
         // Lossy: after an error the file is only closed.
-        files.retain(|file| file.metadata().is_ok_and(|file| file.nlink() == 0));
+        let links = |file: &File| file.metadata().map(|file| file.nlink()).ok();
+        let mut files: Vec<File> = paths.take(OPEN_FILES_MAX).filter_map(open).collect();
+        // A file that still has a name must stay whole. That can also be a hard link in a backup. A
+        // count of 0 alone proves nothing, because a file system need not count links.
+        files.retain(|file| links(file) == Some(1));
+        let result = delete();
+        files.retain(|file| links(file) == Some(0));
         if !files.is_empty() {
             // If the reclaim thread is not running, the files are closed, and so freed, here.
             let _ = self.0.send(files);
@@ -137,6 +140,19 @@ mod tests {
         for whole in [kept, &dir.path().join("backup")] {
             assert_eq!(fs::metadata(whole).unwrap().len(), LEN);
         }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_file_that_is_kept_does_not_shrink_if_its_links_are_not_counted() {
+        use std::os::fd::AsRawFd as _;
+
+        // This path leads to a file with a link count of 0.
+        let file = tempfile::tempfile().unwrap();
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let (sender, batches) = mpsc::channel();
+        Reclaimer(sender).deleting([path].iter(), || ());
+        assert!(batches.try_recv().is_err());
     }
 
     #[test]
