@@ -112,6 +112,9 @@ func TestWipedFirstMemberIsFoundLater(t *testing.T) {
 		t.Errorf("exit code %d\n%s", code, first.Log.Tail())
 	}
 	refusesToServe(t, first, "has diverged from its cluster")
+	if log := first.Log.String(); strings.Index(log, "stop the other") > strings.Index(log, "empty directory") {
+		t.Errorf("the first advice would discard a restore\n%s", first.Log.Tail())
+	}
 
 	c.members[1].Stop(t, syscall.SIGKILL)
 	c.members[2].Stop(t, syscall.SIGKILL)

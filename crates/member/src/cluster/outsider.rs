@@ -117,9 +117,10 @@ fn marker(snap_dir: &Path) -> PathBuf {
 
 fn explain(why: &str, marker: &Path) -> String {
     format!(
-        "the data of this member has diverged from its cluster: {why}. Remove this member from that cluster, add it \
-         again, and start it on an empty directory with --initial-cluster-state=existing. If this member has the \
-         data that counts, stop the others and delete {}",
+        "the data of this member has diverged from its cluster: {why}. If you have restored this member, or its data \
+         counts for another reason, stop the other members and delete {}. Otherwise discard its data: remove this \
+         member from that cluster, add it again, and start it on an empty directory with \
+         --initial-cluster-state=existing",
         marker.display()
     )
 }
