@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -113,6 +114,28 @@ func TestSaveReplacesKilledSaves(t *testing.T) {
 	newOperator(t, s.own()).once("snapshot save "+target, succeeds)
 	if files := filesIn(t, dir); len(files) != 1 || len(keysInSnapshot(t, target)) != 2 {
 		t.Error(files)
+	}
+}
+
+// TestInterruptedSaveRemovesItsFile: the next save may need the room. The signal still ends the process.
+func TestInterruptedSaveRemovesItsFile(t *testing.T) {
+	t.Parallel()
+	s, dir := startServer(t, "etch"), t.TempDir()
+	putIncompressible(t, newClient(t, s), "key", 1)
+	env := []string{"ETCDCTL_ENDPOINTS=" + stalling(t, s.own(), 500_000)}
+	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {
+		l := live(t, s, linkTo(t, "etchctl"), env, "snapshot", "save", filepath.Join(dir, "saved.db"))
+		until(t, "the download has begun", holds(func() bool {
+			files := filesIn(t, dir)
+			return len(files) == 1 && ok[os.FileInfo](t)(os.Stat(files[0])).Size() > 0
+		}))
+		fine(t, l.cmd.Process.Signal(signal))
+		if end := l.end(); !strings.HasSuffix(end, "signal: "+signal.String()) {
+			t.Errorf("%v: %s", signal, end)
+		}
+		if files := filesIn(t, dir); len(files) > 0 {
+			t.Fatalf("%v leaves %v", signal, files)
+		}
 	}
 }
 

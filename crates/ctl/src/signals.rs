@@ -1,5 +1,13 @@
 //! Catches the signals that stop a long-running command.
 
+use std::path::PathBuf;
+use std::{fs, io, thread};
+
+use etch_cli::signals::{END_THE_PROCESS, answered, unanswered};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag::register_conditional_default;
+use signal_hook::iterator::{self, Handle};
+use signal_hook::low_level::raise;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Receives the SIGINT and SIGTERM signals that arrive after its creation.
@@ -10,10 +18,10 @@ pub struct Signals {
 
 impl Signals {
     /// Starts catching SIGINT and SIGTERM, which then no longer end the process.
-    pub fn new() -> std::io::Result<Self> {
+    pub fn new() -> io::Result<Self> {
         let interrupt = signal(SignalKind::interrupt())?;
         let terminate = signal(SignalKind::terminate())?;
-        etch_cli::signals::answered();
+        answered();
         Ok(Self { interrupt, terminate })
     }
 
@@ -24,4 +32,36 @@ impl Signals {
             _ = self.terminate.recv() => {}
         }
     }
+}
+
+/// Starts a thread that calls `handler` with the first SIGINT or SIGTERM, even if the command is
+/// blocked in a system call. A second signal ends the process. Closing the returned handle stops
+/// the thread.
+pub fn on_signal(handler: impl FnOnce(i32) + Send + 'static) -> io::Result<Handle> {
+    let ends = [SIGINT, SIGTERM];
+    for signal in ends {
+        // Once a signal has had a handler, it no longer ends the process by default. Emulate the
+        // default action for the time after the thread.
+        register_conditional_default(signal, &END_THE_PROCESS)?;
+    }
+    let mut signals = iterator::Signals::new(ends)?;
+    let handle = signals.handle();
+    thread::Builder::new().name("signals".into()).spawn(move || {
+        if let Some(signal) = signals.forever().next() {
+            unanswered();
+            handler(signal);
+        }
+    })?;
+    answered();
+    Ok(handle)
+}
+
+/// Makes SIGINT and SIGTERM remove a file before they end the process. The exit status is the same
+/// as without a handler.
+pub fn remove_on_signal(path: PathBuf) {
+    // Without a handler the file stays, as after SIGKILL.
+    let _ = on_signal(move |signal| {
+        let _ = fs::remove_file(path);
+        let _ = raise(signal);
+    });
 }

@@ -15,7 +15,7 @@ use crate::connect::Ctl;
 use crate::display::print;
 use crate::download::{DownloadError, PartialFile};
 use crate::fail::text;
-use crate::{bad_args, exit, groups, log, trace};
+use crate::{bad_args, exit, groups, log, signals, trace};
 
 const EXAMPLE: &str = "  # Save snapshot to a given file
   etcdctl snapshot save /backup/etcd-snapshot.db
@@ -108,6 +108,7 @@ fn check_target(path: &Path) -> anyhow::Result<()> {
 /// durable. Returns the server's version and its report of the damaged keys that it skipped.
 async fn fetch(client: &Client, endpoint: &str, path: &Path) -> anyhow::Result<(String, String)> {
     let mut part = PartialFile::create(path)?;
+    signals::remove_on_signal(part.path().to_owned());
     log::line("info", "created temporary db file", &[("path", &part.path().to_string_lossy())]);
     let started = Instant::now();
     let snapshot = client.snapshot().await.map_err(|e| anyhow!(refused(&e)))?;

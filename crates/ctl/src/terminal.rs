@@ -2,13 +2,13 @@
 
 use std::io::{self, IsTerminal as _, stdin};
 
-use etch_cli::signals::{END_THE_PROCESS, answered, unanswered};
+use etch_cli::signals::unanswered;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
-use signal_hook::consts::{SIGINT, SIGTERM};
-use signal_hook::flag::register_conditional_default;
-use signal_hook::iterator::{Handle, Signals};
+use signal_hook::iterator::Handle;
+
+use crate::signals::on_signal;
 
 /// When the terminal delivers typed input to the program.
 #[derive(PartialEq, Eq)]
@@ -84,20 +84,8 @@ impl Drop for Silence {
 /// Starts a thread that restores the terminal and exits on SIGINT or SIGTERM. Closing the returned
 /// handle stops the thread.
 fn watch(before: Termios) -> io::Result<Handle> {
-    let ends = [SIGINT, SIGTERM];
-    for signal in ends {
-        // Once a signal has had a handler, it no longer ends the process by default. Emulate the
-        // default action for the time after the handle is closed.
-        register_conditional_default(signal, &END_THE_PROCESS)?;
-    }
-    let mut signals = Signals::new(ends)?;
-    let watch = signals.handle();
-    std::thread::Builder::new().name("signals".into()).spawn(move || {
-        if signals.forever().next().is_some() {
-            let _ = tcsetattr(stdin(), OptionalActions::Flush, &before);
-            std::process::exit(u8::MAX.into());
-        }
-    })?;
-    answered();
-    Ok(watch)
+    on_signal(move |_| {
+        let _ = tcsetattr(stdin(), OptionalActions::Flush, &before);
+        std::process::exit(u8::MAX.into());
+    })
 }
