@@ -351,6 +351,29 @@ func TestDoctorFlags(t *testing.T) {
 	}
 }
 
+func TestDoctorReadsUnits(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	s.Stop(t, syscall.SIGTERM)
+	path := filepath.Join(t.TempDir(), "etcd.service")
+	start := "ExecStart=/usr/bin/etcd --data-dir " + s.Dir + "\n"
+	for lines, want := range map[string]string{
+		"ExecStart=/usr/bin/etcd $OPTIONS\nEnvironmentFile=-/etc/etcd.conf":      "other-file",
+		start + "SystemCallFilter=~@privileged @resources":                       "system-call-filter",
+		start + "SystemCallFilter=@system-service\nSystemCallErrorNumber=ENOSYS": "",
+	} {
+		fine(t, os.WriteFile(path, []byte("[Service]\n"+lines+"\n"), 0o600))
+		d, status := doctor(t, s.Dir, "--target", "etch", "--config-file", path)
+		var codes []string
+		for _, f := range d.Findings {
+			codes = append(codes, f.Code)
+		}
+		if strings.Join(codes, " ") != want || (status == 2) != (want != "") {
+			t.Errorf("%s\nexit status %d: %v", lines, status, d.Findings)
+		}
+	}
+}
+
 // TestDoctorNames are states that no repair takes away, and files that are damaged.
 func TestDoctorNames(t *testing.T) {
 	t.Parallel()

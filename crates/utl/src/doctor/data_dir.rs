@@ -17,12 +17,14 @@ pub fn look(
     out: &mut Vec<Finding>,
 ) {
     out.extend(daemon_args(settings, targets));
+    // The data directory may be set in a file that was not read, which has a finding of its own.
+    let is_unknown = settings.unit.has_environment_file() && settings.find("data-dir").is_none();
     if let Some(file) = settings.find("config-file").filter(|file| !file.is_key()) {
         let what = format!("{} names the file {}, which was not checked", file.place(), file.value);
         let finding = Finding::new("other-file", what, "give that file as --config-file");
         let effect = "takes all settings from that file";
         out.push(finding.on(targets, |_| Some((Severity::Warning, effect))));
-    } else if settings.is_given && matches!(input, Input::Member { .. }) {
+    } else if settings.is_given && !is_unknown && matches!(input, Input::Member { .. }) {
         // Lossy: the path only serves to compare and to advise.
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
         out.push(data_dir(settings, &dir, targets));

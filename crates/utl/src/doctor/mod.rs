@@ -17,6 +17,7 @@ mod storage;
 mod swap;
 #[cfg(test)]
 mod tests;
+mod unit;
 mod versions;
 
 use std::path::{Path, PathBuf};
@@ -167,6 +168,7 @@ impl Doctor<'_> {
         let mut out = Vec::new();
         flags::look(&self.settings, &targets, &mut out);
         etch_only::look(&self.settings, &targets, &mut out);
+        self.settings.unit.look(&targets, &mut out);
         data_dir::look(&self.settings, input, self.path, &targets, &mut out);
         match &opened {
             Ok((database, data)) => {

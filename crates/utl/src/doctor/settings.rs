@@ -10,6 +10,7 @@ use etch_cli::Failure;
 use etch_gotext as go;
 use etch_yaml::{Key, Node, Value, scalar};
 
+use super::unit::Unit;
 use crate::failed;
 
 /// Top-level YAML keys that identify a Kubernetes manifest or Compose file, as opposed to an etcd
@@ -86,6 +87,8 @@ pub struct Settings {
     pub is_given: bool,
     /// Whether the file sets `DAEMON_ARGS`, whose flags only Debian's service passes to etcd.
     pub has_daemon_args: bool,
+    /// The directives of systemd, if the file is a unit.
+    pub unit: Unit,
 }
 
 impl Settings {
@@ -109,14 +112,20 @@ impl Settings {
         if let Ok(Value::Keys(keys)) = root.as_ref().map(|root| &root.value)
             && !keys.iter().any(|(key, _)| OTHERS.contains(&key.text.as_str()))
         {
-            return Ok(Self { list: flatten("", keys), is_given: true, has_daemon_args: false });
+            return Ok(Self { list: flatten("", keys), is_given: true, ..Self::default() });
         }
         let list = scan(&text);
         let has_daemon_args =
             text.lines().any(|line| line.trim_start().starts_with("DAEMON_ARGS="));
-        match (list.is_empty(), root.map(|root| matches!(root.value, Value::Null))) {
+        let unit = Unit::parse(&text);
+        match (
+            list.is_empty() && unit == Unit::default(),
+            root.map(|root| matches!(root.value, Value::Null)),
+        ) {
             // An empty file is valid: it leaves all settings at their defaults.
-            (false, _) | (true, Ok(true)) => Ok(Self { list, is_given: true, has_daemon_args }),
+            (false, _) | (true, Ok(true)) => {
+                Ok(Self { list, is_given: true, has_daemon_args, unit })
+            }
             (true, Err(why)) => Err(why),
             (true, Ok(false)) => Err(anyhow!(": the file has no setting of etcd")),
         }
