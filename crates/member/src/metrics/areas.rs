@@ -210,7 +210,7 @@ area! {
 area! {
     /// Continuous backup.
     Archive {
-        lag: Gauge = gauge(), "etch_archive_lag_seconds", "Age of the oldest applied entry that this member does not know to be archived; 0 if there is none. Up to the interval and 4 s on a member that does not upload. On one that is behind its cluster, at least the time since it should have caught up.";
+        lag: Gauge = gauge(), "etch_archive_lag_seconds", "Age of the oldest write that this member does not know to be archived, or 0. A member that does not upload can show up to --archive-interval plus 4 s. The value also grows while this member cannot catch up with its cluster.";
         index: Gauge = gauge(), "etch_archive_index", "Index of the last entry that this member knows to be archived.";
         is_uploader: Gauge = gauge(), "etch_archive_is_uploader", "1 if this member uploads the segments.";
         failing: Gauge = gauge(), "etch_archive_failing_seconds", "For how long this member has been unable to upload segments, or to stand by for the member that does.";

@@ -17,8 +17,8 @@ const INTRODUCTION: &str = "# Metrics
 
 All metrics of a member, on `/metrics`. [Monitoring](../operators/monitoring.md) says which ones to watch; the gRPC proxy has
 [its own](../operators/proxies.md#metrics). A metric with labels can be missing until it has a value.
-`grpc_server_handling_seconds` needs `--metrics extensive`. The last three sections list only names, and `/metrics` describes
-each of these metrics.
+`grpc_server_handling_seconds` needs `--metrics extensive`. The metrics that etcd has too are listed only by name, and
+`/metrics` describes each of them.
 ";
 
 /// The sections, each with the prefixes of its metrics. The first that matches counts.
@@ -35,9 +35,6 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Debugging", &["etcd_debugging_"]),
     ("Process", &[""]),
 ];
-
-/// The last sections list only the names of their metrics. This is the number of those sections.
-const SECTIONS_OF_NAMES: usize = 3;
 
 /// A family that is left out of the page until it has a series.
 pub(super) trait AddSeries {
@@ -129,9 +126,9 @@ fn generated() -> String {
         sections[section.expect("the last section takes all")].push((name, row));
     }
     let mut out = INTRODUCTION.to_owned();
-    for (at, ((title, _), families)) in SECTIONS.iter().zip(sections).enumerate() {
+    for ((title, prefixes), families) in SECTIONS.iter().zip(sections) {
         let _ = writeln!(out, "\n## {title}\n");
-        if at < SECTIONS.len() - SECTIONS_OF_NAMES {
+        if prefixes[0].starts_with("etch_") {
             out.push_str("| Metric | Type | Labels | |\n|---|---|---|---|\n");
             out.extend(families.into_iter().map(|(_, row)| row));
         } else {
