@@ -154,6 +154,8 @@ impl Upstream {
         // `Top` returns one member's traffic counters, and clients compare them between responses.
         // So always send it to the same member.
         let first = if request.method == Method::Top { 0 } else { self.next_turn() };
+        // Go's client does not repeat a login, although a second token does no harm.
+        let is_repeatable = request.is_repeatable || request.method == Method::Authenticate;
         let mut tried = 0;
         loop {
             let link = self.pick(first.wrapping_add(tried)).await?;
@@ -163,7 +165,7 @@ impl Upstream {
                 Err(failed) => failed,
             };
             tried += 1;
-            self.allow_retry(&link, failed, request.is_repeatable, tried)?;
+            self.allow_retry(&link, failed, is_repeatable, tried)?;
         }
     }
 

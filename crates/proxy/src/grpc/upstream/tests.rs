@@ -234,6 +234,17 @@ fn what_a_learner_refuses_is_asked_of_a_voter() {
 }
 
 #[test]
+fn a_login_that_waits_on_a_failed_member_is_repeated_on_another_member() {
+    run(async |upstream| {
+        connect(&upstream, 100).await.0.is_silent.set(true);
+        let mut login = std::pin::pin!(call(&upstream, Method::Authenticate, 1));
+        assert!(timeout(MOMENT, &mut login).await.is_err());
+        connect(&upstream, 100).await;
+        login.await.unwrap();
+    });
+}
+
+#[test]
 fn shared_streams_leave_a_member_without_a_leader_once_another_has_one() {
     run(async |upstream| {
         connect(&upstream, 100).await.0.refusal.set(Some(Error::NoLeader));
