@@ -10,6 +10,7 @@ mod receive;
 mod state;
 #[cfg(test)]
 mod tests;
+mod window;
 #[cfg(test)]
 mod window_tests;
 
@@ -35,6 +36,7 @@ use crate::wire::Wire;
 use headers::Common;
 pub use headers::Metadata;
 use state::{State, Stream};
+use window::{LargeResponse, WINDOW_MIN};
 
 /// The number of bytes that a connection reads before it yields to other tasks.
 const READ_PER_TURN: usize = 256 << 10;
@@ -346,7 +348,7 @@ impl Call {
     }
 
     fn expect(&self, len: usize) {
-        self.channel.0.borrow_mut().stream(self.slot).expected = len;
+        self.channel.0.borrow_mut().stream(self.slot).large = Some(LargeResponse::new(len));
     }
 
     /// Waits until the response begins or the call ends. Cancel safe.
@@ -376,6 +378,9 @@ impl Call {
                 left: len - PREVIEW,
             };
             return Ok(UnaryResponse::Large(first, Payload::lazy(Box::new(source))));
+        }
+        if len > WINDOW_MIN {
+            self.expect(len);
         }
         // Ask for one byte more than the message has, in order to wait for the call's final status.
         if poll_fn(|cx| self.poll_fill(PREFIX + len + 1, cx)).await? != PREFIX + len {

@@ -12,6 +12,7 @@ use bytes::{Buf, BytesMut};
 use tokio::sync::Notify;
 
 use super::headers::{self, Common, Metadata, Responses};
+use super::window::{EARLY_WINDOW_BYTES, LargeResponse, WINDOW_MIN, stream_window};
 use super::{Failed, RESETS_PER_PERIOD, RetireReason};
 use crate::clock::now;
 use crate::codec::Output;
@@ -22,18 +23,6 @@ use crate::payload::Chunk;
 use crate::sniff::PREFACE;
 use crate::status::{Code, Status};
 
-/// The initial receive window of a stream, in bytes. The window grows with the number of bytes that
-/// the stream's reader has consumed.
-pub(super) const WINDOW_MIN: usize = 256 << 10;
-/// The size in bytes up to which a stream's receive window grows, unless a single message needs
-/// more. Linux's default send buffer allows no more than this in one round trip.
-pub(super) const WINDOW_MAX: usize = 4 << 20;
-/// The total size of the windows that a process opens at once for large responses, before their
-/// readers have consumed anything. The windows of further responses grow gradually, so that a crowd
-/// of slow readers does not cost `WINDOW_MAX` each.
-pub(super) const ADVANCES_MAX: usize = 8 * WINDOW_MAX;
-/// The part of [`ADVANCES_MAX`] that no stream has.
-static ADVANCES_LEFT: AtomicUsize = AtomicUsize::new(ADVANCES_MAX);
 /// No further HEADERS or DATA frames are encoded while this many bytes are waiting to be written to
 /// the socket.
 const OUTPUT_MAX: usize = 128 << 10;
@@ -55,10 +44,8 @@ pub(super) struct Stream {
     is_queued: bool,
     pub(super) send_window: i64,
     pub(super) receive_window: usize,
-    /// The expected size of the response if the response is large, and otherwise 0.
-    pub(super) expected: usize,
-    /// The stream's share of [`ADVANCES_MAX`].
-    advance: usize,
+    /// Set if the response is a list or a download.
+    pub(super) large: Option<LargeResponse>,
     pub(super) inbox: BytesMut,
     pub(super) taken: usize,
     pub(super) reader: Option<Waker>,
@@ -83,8 +70,7 @@ impl Stream {
             is_queued: false,
             send_window: 0,
             receive_window: WINDOW_MIN,
-            expected: 0,
-            advance: 0,
+            large: None,
             inbox: BytesMut::new(),
             taken: 0,
             reader: None,
@@ -151,8 +137,8 @@ pub(super) struct State {
     pub(super) activity: u64,
     /// Received bytes that have not been returned to the connection's window.
     pub(super) received: u32,
-    /// [`ADVANCES_LEFT`], unless a test has a budget of its own.
-    pub(super) advances_left: &'static AtomicUsize,
+    /// [`EARLY_WINDOW_BYTES`], unless a test has a budget of its own.
+    pub(super) early_window_bytes: &'static AtomicUsize,
     pub(super) responses: Responses,
     /// A header block that awaits a CONTINUATION frame.
     pub(super) partial: Option<(FrameHead, Vec<u8>)>,
@@ -184,7 +170,7 @@ impl State {
             has_settings: false,
             activity: 0,
             received: 0,
-            advances_left: &ADVANCES_LEFT,
+            early_window_bytes: &EARLY_WINDOW_BYTES,
             responses: Responses::new(),
             partial: None,
             pongs: 0,
@@ -262,8 +248,8 @@ impl State {
 
     pub(super) fn remove(&mut self, slot: usize) {
         let Some(stream) = self.slots[slot].take() else { return };
-        if stream.advance > 0 {
-            self.advances_left.fetch_add(stream.advance, Relaxed);
+        if let Some(large) = &stream.large {
+            self.early_window_bytes.fetch_sub(large.early, Relaxed);
         }
         if !stream.is_queued {
             self.free.push(slot);
@@ -297,24 +283,33 @@ impl State {
         }
     }
 
-    /// Refills a stream's receive window, at least so far that its inbox can reach `needed` bytes.
+    /// Refills a stream's receive window, so that its inbox can reach `needed` bytes. A large response
+    /// may need several refills for that.
     pub(super) fn grant(&mut self, slot: usize, needed: usize) {
         let stream = self.slots[slot].as_mut().expect("a call keeps its slot");
         // A stream that has not been sent has no ID for a WINDOW_UPDATE.
         if stream.end.is_some() || stream.id == 0 {
             return;
         }
-        let wanted = stream.expected.min(WINDOW_MAX).saturating_sub(stream.advance);
-        let take = |left: usize| (wanted.min(left) > 0).then(|| left.saturating_sub(wanted));
-        let left = self.advances_left.fetch_update(Relaxed, Relaxed, take);
-        let advance = left.map_or(0, |left| wanted.min(left));
-        stream.advance += advance;
-        let usual = (stream.taken / 4).clamp(WINDOW_MIN, WINDOW_MAX).max(stream.advance);
-        let granted = stream.inbox.len() + stream.receive_window;
-        if advance == 0 && granted >= needed.max(usual - usual / 4) {
+        let (received, held) = (stream.received(), stream.inbox.len());
+        let granted = held + stream.receive_window;
+        let (window, has_grown) = match &mut stream.large {
+            None => (stream_window(stream.taken), false),
+            Some(large) => {
+                let early = large.early;
+                (large.window(received, self.early_window_bytes), large.early > early)
+            }
+        };
+        // Refill only after a quarter of the window is used, to send few WINDOW_UPDATE frames.
+        let low = window - window / 4;
+        let (needed, needed_now) = match stream.large {
+            None => (needed, needed),
+            Some(_) => (needed.min(held + window), needed.min(held + low)),
+        };
+        if !has_grown && granted >= needed_now.max(low) {
             return;
         }
-        let more = needed.max(usual).saturating_sub(granted);
+        let more = needed.max(window).saturating_sub(granted);
         let more = more.min(MAX_WINDOW as usize - stream.receive_window);
         stream.receive_window += more;
         let id = stream.id;

@@ -4,7 +4,7 @@ use std::task::Waker;
 
 use bytes::BytesMut;
 
-use super::state::{ADVANCES_MAX, WINDOW_MAX, WINDOW_MIN};
+use super::window::{EARLY_WINDOW_BYTES_MAX, STREAM_WINDOW_MAX, WINDOW_MAX, WINDOW_MIN};
 use super::*;
 use crate::codec::frame::{FrameHead, HEAD, MAX_FRAME, head, kind, number};
 use crate::payload::{Kind, prefix};
@@ -24,7 +24,7 @@ struct Bench {
 impl Bench {
     fn new() -> Self {
         let mut state = State::new(Common::new("member", false));
-        state.advances_left = Box::leak(Box::new(ADVANCES_MAX.into()));
+        state.early_window_bytes = Box::leak(Box::default());
         assert!(state.out.take().starts_with(PREFACE));
         Self { channel: Channel(Rc::new(RefCell::new(state))), streams: Vec::new() }
     }
@@ -47,6 +47,11 @@ impl Bench {
     }
 
     fn round_trip(&mut self) {
+        self.deliver(usize::MAX);
+    }
+
+    /// Takes the client's window updates, and sends at most `max` bytes on each stream.
+    fn deliver(&mut self, max: usize) {
         let state = &mut *self.channel.0.borrow_mut();
         state.pump();
         let mut sent = Bytes::from(state.out.take());
@@ -58,7 +63,7 @@ impl Bench {
             }
         }
         for (id, (unsent, window)) in (1..).step_by(2).zip(&mut self.streams) {
-            let allowed = unsent.split_to(unsent.len().min(*window));
+            let allowed = unsent.split_to(unsent.len().min(*window).min(max));
             *window -= allowed.len();
             for data in allowed.chunks(MAX_FRAME) {
                 let frame = [&head(data.len(), kind::DATA, 0, id)[..], data].concat();
@@ -87,18 +92,18 @@ impl Bench {
     }
 }
 
-#[test]
-fn a_list_of_up_to_4_mb_takes_two_round_trips() {
+#[tokio::test(start_paused = true)]
+async fn a_list_of_up_to_4_mb_takes_two_round_trips() {
     let mut bench = Bench::new();
-    // More lists than the connection has advances, because each list must return its advance.
+    // More lists than there are early windows, because each list must return its share.
     for len in [300_000, 1_000_000].into_iter().chain([4_000_000; 10]) {
         let list = bench.list(len);
         assert_eq!(bench.read(list), 2, "{len} bytes");
     }
 }
 
-#[test]
-fn a_download_gets_the_largest_window_in_each_round_trip() {
+#[tokio::test(start_paused = true)]
+async fn a_download_gets_the_largest_window_in_each_round_trip() {
     let mut bench = Bench::new();
     let mut left = 3 * WINDOW_MAX / (32 << 10);
     let call = bench.call(left, 32 << 10);
@@ -117,7 +122,18 @@ fn a_download_gets_the_largest_window_in_each_round_trip() {
 }
 
 #[test]
-fn unread_lists_cost_little_memory_and_block_no_other_list() {
+fn the_window_of_a_watch_stays_small() {
+    let mut bench = Bench::new();
+    let call = bench.call(1000, 32 << 10);
+    while !bench.streams[0].0.is_empty() {
+        bench.round_trip();
+        assert!(bench.unread_bytes() <= STREAM_WINDOW_MAX);
+        while poll_once(call.next(usize::MAX)).is_ready() {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_lists_cost_little_memory_and_block_no_other_list() {
     const LISTS: usize = 20;
     let mut bench = Bench::new();
     let mut unread = vec![bench.list(2 * WINDOW_MAX)];
@@ -125,11 +141,43 @@ fn unread_lists_cost_little_memory_and_block_no_other_list() {
     assert_eq!(bench.unread_bytes(), WINDOW_MAX);
     unread.extend((1..LISTS).map(|_| bench.list(WINDOW_MAX)));
     bench.round_trip();
-    assert!(bench.unread_bytes() <= ADVANCES_MAX + LISTS * WINDOW_MIN);
+    assert!(bench.unread_bytes() <= EARLY_WINDOW_BYTES_MAX + LISTS * WINDOW_MIN);
     let list = bench.list(4_000_000);
     assert!(bench.read(list) <= 4_000_000_usize.div_ceil(WINDOW_MIN));
-    // A list that has begun without an advance gets the advance of a call that ends.
+    // A list that has begun without an early window gets the share of a call that ends.
     let list = bench.list(4_000_000);
     drop(unread);
     assert_eq!(bench.read(list), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_queue_at_most_a_second_of_data_on_a_narrow_link() {
+    const LISTS: usize = 2;
+    const STEP: Duration = Duration::from_millis(50);
+    for (bytes_per_second, whole) in [(500_000, 0), (500_000, usize::MAX), (2_000_000, 0)] {
+        let mut bench = Bench::new();
+        let [first, second] = [(); LISTS].map(|()| read_list(bench.call(1, 6_000_000), whole));
+        let mut lists = pin!(async { tokio::join!(first, second) });
+        let mut queued_max = 0;
+        while bench.streams.iter().any(|(unsent, _)| !unsent.is_empty()) {
+            tokio::time::advance(STEP).await;
+            bench.deliver(bytes_per_second / 20 / LISTS);
+            assert!(poll_once(&mut lists).is_pending());
+            bench.deliver(0);
+            let queued = bench.streams.iter().map(|(unsent, window)| unsent.len().min(*window));
+            queued_max = queued_max.max(queued.sum());
+        }
+        assert!(queued_max <= bytes_per_second + LISTS * WINDOW_MIN, "{queued_max} bytes");
+    }
+}
+
+/// Reads a response as it arrives, and then waits for ever, because the mock server sends no trailers.
+async fn read_list(call: Call, whole: usize) {
+    let response = call.answer(whole, usize::MAX).await.unwrap();
+    if let UnaryResponse::Large(_, Payload(Kind::Lazy(mut source))) = response {
+        while source.next(MAX_FRAME).is_some() {
+            poll_fn(|cx| source.poll_ready(MAX_FRAME, cx)).await;
+        }
+    }
+    std::future::pending().await
 }
