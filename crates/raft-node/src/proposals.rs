@@ -163,7 +163,7 @@ impl<T: Caller> Node<T> {
                 }
                 Origin::Peer { arrival, bound_to, .. } => {
                     if let Some(follower) = &mut self.follower {
-                        follower.backdate_proposals(arrival.due_ms);
+                        follower.backdate_proposals(arrival.undelayed_arrival_ms);
                     }
                     bound_to
                 }
@@ -262,7 +262,7 @@ impl<T: Caller> Node<T> {
             // write. Otherwise the proposal may be late by an election timeout, so that a transfer of the leadership
             // loses no write.
             Origin::Peer { arrival, term, .. } => {
-                let age_ms = self.now_ms.saturating_sub(arrival.due_ms);
+                let age_ms = self.now_ms.saturating_sub(arrival.undelayed_arrival_ms);
                 let is_late = age_ms >= arrival.transfer_ms + self.config.election_ms;
                 let why = if is_late && !leads_in(term) {
                     DropReason::Late

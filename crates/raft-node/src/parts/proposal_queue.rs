@@ -30,16 +30,16 @@ pub(crate) struct Arrival {
     /// The replica's link, or `None` for a member.
     pub link: Option<u64>,
     /// The time at which the proposal would have arrived without any delay.
-    pub due_ms: u64,
-    /// The part of the time since `due_ms` in which the proposal was in transfer, or waited for
-    /// the transfers of earlier proposals. The rest of that time counts as lateness.
+    pub undelayed_arrival_ms: u64,
+    /// The part of the time since `undelayed_arrival_ms` in which the proposal was in transfer, or
+    /// waited for the transfers of earlier proposals. The rest of that time counts as lateness.
     pub transfer_ms: u64,
 }
 
 impl Arrival {
     /// The arrival of a member's proposal.
     pub fn from_member(now_ms: u64) -> Self {
-        Self { link: None, due_ms: now_ms, transfer_ms: 0 }
+        Self { link: None, undelayed_arrival_ms: now_ms, transfer_ms: 0 }
     }
 }
 

@@ -125,7 +125,7 @@ impl<T: Caller> Node<T> {
             }
             (Message::Resume(resume), None) => self.resume_feed(link, &resume)?,
             (Message::Ack { time_ms, index, digests }, Some(feed)) => {
-                feed.transit.due_ms(time_ms, now_ms);
+                feed.transit.undelayed_arrival_ms(time_ms, now_ms);
                 feed.acknowledged = index.clamp(feed.acknowledged, feed.sent);
                 feed.window.acknowledged(index);
                 let ours = self.state.digests();
@@ -136,11 +136,11 @@ impl<T: Caller> Node<T> {
                 }
             }
             (Message::Propose { time_ms, bound_to, entries }, Some(feed)) => {
-                let mut due_ms = feed.transit.due_ms(time_ms, now_ms);
+                let mut undelayed_arrival_ms = feed.transit.undelayed_arrival_ms(time_ms, now_ms);
                 let us = self.config.id;
-                mutant!(LateReplicaProposal, due_ms = now_ms);
-                let transfer_ms = feed.transit.transfer_ms(due_ms, now_ms);
-                let arrival = Arrival { link: Some(link), due_ms, transfer_ms };
+                mutant!(LateReplicaProposal, undelayed_arrival_ms = now_ms);
+                let transfer_ms = feed.transit.transfer_ms(undelayed_arrival_ms, now_ms);
+                let arrival = Arrival { link: Some(link), undelayed_arrival_ms, transfer_ms };
                 feed.unconfirmed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
                 let kind = Some(MessageType::MsgProp.into());
                 let from = Some(us);
@@ -202,7 +202,7 @@ impl<T: Caller> Node<T> {
             ..Feed::default()
         };
         feed.transit.hear(self.now_ms, self.config.election_ms);
-        feed.transit.due_ms(resume.time_ms, self.now_ms);
+        feed.transit.undelayed_arrival_ms(resume.time_ms, self.now_ms);
         self.feeds.feeds.insert(link, feed);
         self.feeds.announced = None;
         Ok(())

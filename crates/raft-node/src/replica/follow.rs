@@ -35,8 +35,8 @@ struct SourceLink {
     has_sent_entries: bool,
     /// Bytes of proposals that were sent to the source and are not yet acknowledged.
     proposed: usize,
-    /// The earliest `Arrival::due_ms` among the forwarded proposals that are about to be sent.
-    oldest_due_ms: Option<u64>,
+    /// The earliest `Arrival::undelayed_arrival_ms` among the forwarded proposals that are about to be sent.
+    oldest_arrival_ms: Option<u64>,
     /// The `proposal_term` of this source's last heartbeat.
     proposal_term: Option<u64>,
     /// Whether the source could not pass a proposal on, by its last heartbeat.
@@ -71,13 +71,15 @@ impl Follower {
         self.source.as_ref().is_some_and(|source| source.link == link)
     }
 
-    /// Dates the next message of proposals no later than `due_ms`. The age of a forwarded proposal
+    /// Dates the next message of proposals no later than `arrival_ms`. The age of a forwarded proposal
     /// then adds up over a chain of relays, so that each relay does not restart the request timeout.
     /// An older source would drop such proposals as late, and so gets the current time.
-    pub fn backdate_proposals(&mut self, due_ms: u64) {
-        if let Some(SourceLink { oldest_due_ms, allows_transfer_time: true, .. }) = &mut self.source
+    pub fn backdate_proposals(&mut self, arrival_ms: u64) {
+        if let Some(SourceLink { oldest_arrival_ms, allows_transfer_time: true, .. }) =
+            &mut self.source
         {
-            *oldest_due_ms = Some(oldest_due_ms.map_or(due_ms, |oldest| oldest.min(due_ms)));
+            *oldest_arrival_ms =
+                Some(oldest_arrival_ms.map_or(arrival_ms, |oldest| oldest.min(arrival_ms)));
         }
     }
 
@@ -231,7 +233,7 @@ impl<T: Caller> Node<T> {
         };
         let link = source.link;
         let has_proposals = messages.iter().any(|m| m.get_msg_type() == MessageType::MsgPropose);
-        let time_ms = source.oldest_due_ms.take_if(|_| has_proposals).unwrap_or(self.now_ms);
+        let time_ms = source.oldest_arrival_ms.take_if(|_| has_proposals).unwrap_or(self.now_ms);
         let translated = messages.into_iter().filter_map(|message| match message.get_msg_type() {
             MessageType::MsgPropose => {
                 let bound_to = Some(message.term).filter(|term| *term != 0);

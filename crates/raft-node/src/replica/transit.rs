@@ -29,14 +29,14 @@ impl Transit {
 
     /// Returns the part of a message's delay that is transfer time: the link has carried this
     /// message or earlier ones, and has not stalled since.
-    pub fn transfer_ms(&self, due_ms: u64, now_ms: u64) -> u64 {
-        now_ms - due_ms.max(self.flowing_since_ms)
+    pub fn transfer_ms(&self, undelayed_arrival_ms: u64, now_ms: u64) -> u64 {
+        now_ms - undelayed_arrival_ms.max(self.flowing_since_ms)
     }
 
     /// Returns the local time at which a message sent at `sent_ms`, on the replica's clock, would
     /// have arrived without a delay such as a pause of this process. Also updates the estimate of
     /// the clock offset.
-    pub fn due_ms(&mut self, sent_ms: u64, now_ms: u64) -> u64 {
+    pub fn undelayed_arrival_ms(&mut self, sent_ms: u64, now_ms: u64) -> u64 {
         let offset_ms = now_ms.wrapping_sub(sent_ms) as i64;
         let (in_period, _) = self.period.get_or_insert((offset_ms, 0));
         *in_period = offset_ms.min(*in_period);
