@@ -119,7 +119,7 @@ impl Writer {
             NewRoot::Page(id) => id,
             NewRoot::Same | NewRoot::Inline(_) => old.root,
         };
-        if let Some(page) = out.space.wrongly_given() {
+        if let Some(page) = out.space.first_invalid_freed_run() {
             return Err(damaged(page, "its pages are not those of one node in use"));
         }
         if old.freelist != NO_FREELIST {

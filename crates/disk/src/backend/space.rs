@@ -213,7 +213,7 @@ impl Space {
 
     /// Returns the first page of a freed run that is not exactly one node in use. Such a run comes
     /// from a damaged header or pointer in a page without checksums.
-    pub fn wrongly_given(&self) -> Option<u64> {
+    pub fn first_invalid_freed_run(&self) -> Option<u64> {
         let is_node = |&(start, pages): &(u64, u64)| {
             self.heads.get(start) && self.tails.next_set(start) == Some(start + pages - 1)
         };
