@@ -139,7 +139,7 @@ impl Writer {
     /// Syncs the data pages, and then writes and syncs the meta page, which commits the
     /// transaction.
     fn finish(&mut self, base: &Root, meta: Meta, flush: bool) -> io::Result<Root> {
-        debug_assert!(meta.len() <= self.file_len, "the meta page names pages beyond the file");
+        assert!(meta.len() <= self.file_len, "the meta page names pages beyond the file");
         if flush {
             self.file.sync()?;
         }
@@ -147,7 +147,7 @@ impl Writer {
         self.file.write_at(&meta.page(slot), slot * self.page_size as u64)?;
         self.file.sync()?;
         self.space.commit(meta.txid);
-        debug_assert_eq!(meta.high, self.space.high(), "the meta page names another end");
+        assert_eq!(meta.high, self.space.high(), "the meta page names another end");
         let map = self.map(Some(base.map()), meta.len())?;
         Root::new(Arc::clone(&base.shared), map, meta, self.space.census())
     }
