@@ -53,7 +53,7 @@ impl<'s> Row<'s> {
             let text = format!("{stored_key:02x?} in the bucket `key` is not a revision");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         };
-        let kv = KeyValue::decode(stored_value).ok_or_else(|| corrupt(revision, "is damaged"))?;
+        let kv = KeyValue::decode_row(revision, stored_value)?;
         Ok(Self { revision, tombstone, kv, stored_key, stored_value })
     }
 }

@@ -15,7 +15,7 @@ use etch_api::range::KeyRange;
 use super::index::{Listed, RangeChanges, Usage, Version};
 use super::read::ReadError;
 use super::store::{Found, Store};
-use super::tree::{Tree, corrupt};
+use super::tree::Tree;
 use super::value::KeyValue;
 use super::{Event, EventKind, Paging, Revision};
 
@@ -281,9 +281,12 @@ impl Store {
                     return ControlFlow::Break(());
                 }
                 gather.visited += value.len() / BYTES_PER_VISIT;
-                let Some(kv) = KeyValue::decode(value) else {
-                    broken = Some(corrupt(revision, "is damaged"));
-                    return ControlFlow::Break(());
+                let kv = match KeyValue::decode_row(revision, value) {
+                    Ok(kv) => kv,
+                    Err(error) => {
+                        broken = Some(error);
+                        return ControlFlow::Break(());
+                    }
                 };
                 // The row that a revision bump writes has no key, and is not an event.
                 if !kv.key.is_empty() && range.contains(kv.key) {

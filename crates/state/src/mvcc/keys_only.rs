@@ -11,7 +11,6 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use super::Revision;
 use super::read::{View, value_cost};
 use super::reply::field_head;
-use super::tree::corrupt;
 use super::value::KeyValue;
 
 /// The fields that one step of a selection adds.
@@ -82,7 +81,7 @@ impl KeyList {
                     return Ok(true);
                 }
                 let stored = view.value(version)?;
-                let kv = KeyValue::decode(&stored).ok_or_else(|| corrupt(version, "is damaged"))?;
+                let kv = KeyValue::decode_row(version, &stored)?;
                 work += value_cost(stored.len());
                 block.gaps.pop_front();
                 self.filled.extend_from_slice(&block.fields[..before]);

@@ -15,7 +15,7 @@ use super::compact::Job;
 use super::index::{Builder, Index, Restored};
 use super::store::{Store, put_meta_revision};
 use super::tail::Tail;
-use super::tree::{Tree, corrupt, revision_of};
+use super::tree::{Tree, revision_of};
 use super::value::KeyValue;
 use super::write::{State, Writer};
 
@@ -107,7 +107,7 @@ impl Rows {
 
     fn add(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         let (revision, tombstone) = revision_of(key)?;
-        let kv = KeyValue::decode(value).ok_or_else(|| corrupt(revision, "is damaged"))?;
+        let kv = KeyValue::decode_row(revision, value)?;
         self.last = revision.main;
         let is_unknown =
             kv.modified == 0 && !tombstone && !kv.key.is_empty() && kv.value.is_empty();

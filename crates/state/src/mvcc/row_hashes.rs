@@ -6,7 +6,6 @@ use etch_disk::backend::Paging;
 use super::index::Walked;
 use super::read::{IsCanceled, ReadError, Reading, View as _};
 use super::store::{Store, WALK};
-use super::tree::corrupt;
 use super::{KeyValue, Revision};
 
 impl Store {
@@ -38,8 +37,7 @@ impl Store {
                 let walked = self.index().hashes(at, after.as_deref(), WALK, visit);
                 for written in changed.drain(..) {
                     let row = self.value(written, Paging::Wait)?;
-                    let kv =
-                        KeyValue::decode(&row).ok_or_else(|| corrupt(written, "is damaged"))?;
+                    let kv = KeyValue::decode_row(written, &row)?;
                     add(&mut folded, kv.key, written, kv.row_hash());
                 }
                 let Walked::More(key) = walked else { return Ok(folded) };

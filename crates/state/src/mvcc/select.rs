@@ -444,9 +444,7 @@ pub(crate) fn select(view: &impl View, query: Query<'_>) -> io::Result<Selection
 
 impl Ranked {
     fn rank_by_value(&mut self, stored: Bytes, query: Query<'_>) -> io::Result<()> {
-        let kv = KeyValue::decode(&stored).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, "a stored KeyValue is damaged")
-        })?;
+        let kv = KeyValue::decode_row(self.item.revision, &stored)?;
         let value = stored.slice_ref(kv.value);
         if query.request.keys_only {
             self.kv = Some(encoded(&KeyValue { value: b"", ..kv }));

@@ -15,7 +15,7 @@ use super::reply::Body;
 use super::select::{Query, Selection, select};
 use super::store::Store;
 use super::value::KeyValue;
-use super::{Paging, RangeReply};
+use super::{Paging, RangeReply, Revision};
 
 /// The maximum number of keys in the first chunk.
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -133,7 +133,8 @@ impl RangeChunks {
         selection.encode_kvs(view, &mut body)?;
         // As in etcd, the stream goes on after the last key of the answer, whatever its order.
         let last = selection.last.filter(|_| selection.more);
-        let next = last.map(|last| after(&view.value(last.revision)?)).transpose()?;
+        let next =
+            last.map(|last| after(last.revision, &view.value(last.revision)?)).transpose()?;
         let rest = match &next {
             Some(next) if self.sent + selection.kvs as i64 == self.total => {
                 let count = RangeRequest { count_only: true, ..RangeRequest::default() };
@@ -170,8 +171,8 @@ impl RangeChunks {
 }
 
 /// The key that comes right after that of a stored version.
-fn after(stored: &[u8]) -> io::Result<Bytes> {
-    let kv = KeyValue::decode(stored).ok_or(io::ErrorKind::InvalidData)?;
+fn after(revision: Revision, stored: &[u8]) -> io::Result<Bytes> {
+    let kv = KeyValue::decode_row(revision, stored)?;
     Ok([kv.key, &[0]].concat().into())
 }
 

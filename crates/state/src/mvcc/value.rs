@@ -1,11 +1,15 @@
 //! The encoded `mvccpb.KeyValue`: computing its length, writing it once, and reading its numbers
 //! without a copy.
 
+use std::io;
+
 use bytes::{Bytes, BytesMut};
 use etch_api::wire;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
+use super::Revision;
 use super::event::{Encoded, EventKind, HEAD};
+use super::tree::corrupt;
 
 const KEY: u32 = 1;
 const CREATED: u32 = 2;
@@ -48,6 +52,11 @@ impl<'a> KeyValue<'a> {
             }
         }
         Some(kv)
+    }
+
+    /// Decodes the row that is stored under `revision`. An invalid row is reported as damage.
+    pub(crate) fn decode_row(revision: Revision, row: &'a [u8]) -> io::Result<Self> {
+        Self::decode(row).ok_or_else(|| corrupt(revision, "is damaged"))
     }
 
     /// Hashes this version for the state digest. 32 bits fit into the padding of the index's

@@ -63,9 +63,7 @@ pub(super) fn holds(view: &impl View, compare: &Compare) -> io::Result<bool> {
         } else {
             bytes::Bytes::new()
         };
-        let mut kv = KeyValue::decode(&stored).ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidData, "a stored KeyValue is damaged")
-        })?;
+        let mut kv = KeyValue::decode_row(version.modified, &stored)?;
         if matches!(target, Ok(CompareTarget::Create | CompareTarget::Version)) {
             view.store().unknown.check_numbers(version)?;
         }

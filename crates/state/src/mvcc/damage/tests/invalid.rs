@@ -66,10 +66,10 @@ fn reads_fail_on_a_row_that_became_invalid_after_the_start() {
         sort_order: SortOrder::Ascend.into(),
         ..one
     };
-    assert_fails(store.range(&by_value), "KeyValue is damaged");
+    assert_fails(store.range(&by_value), "3_0 is damaged");
     let compare = txn(CompareTarget::Value, put("a", "")).compare;
     let comparison = TxnRequest { compare, ..TxnRequest::default() };
-    assert_fails(store.read_txn(&comparison, Paging::Wait), "KeyValue is damaged");
+    assert_fails(store.read_txn(&comparison, Paging::Wait), "3_0 is damaged");
 }
 
 #[test]
