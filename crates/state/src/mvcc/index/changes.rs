@@ -94,12 +94,7 @@ impl Index {
             for position in positions.filter(|i| leaf.records[*i].changed() >= from) {
                 cost += CHANGED_KEY_COST;
                 let add = |change| found.changes.push((change, leaf, position));
-                leaf.records[position].changes(
-                    from..=found.last,
-                    changes_max,
-                    &self.histories,
-                    add,
-                );
+                leaf.records[position].changes(from..=found.last, changes_max, &self.overflow, add);
                 // Trim the list to the oldest changes from time to time. This bounds its memory, and narrows the span
                 // of revisions to search for the remaining keys.
                 if found.changes.len() / 2 >= kept {
@@ -113,7 +108,7 @@ impl Index {
         let listed = found.changes.into_iter().map(|(change, leaf, position)| Listed {
             change,
             key: leaf.keys.key(position).into(),
-            previous: leaf.records[position].at(change.revision.main - 1, &self.histories),
+            previous: leaf.records[position].at(change.revision.main - 1, &self.overflow),
         });
         // A restore that raises the revision writes a row without a key, which is no change.
         let changes = listed.filter(|listed| !listed.key.is_empty()).collect();

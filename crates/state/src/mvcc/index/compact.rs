@@ -35,13 +35,13 @@ impl Index {
             let mut before = Usage::default();
             let mut after = Usage::default();
             let compact = |record: &mut Record| {
-                before += record.usage(&self.histories);
+                before += record.usage(&self.overflow);
                 compaction.finds_kept =
-                    compaction.finds_kept || record.kept(at, &self.histories).is_some();
-                let stays = record.compact(at, &mut self.histories, dropped);
+                    compaction.finds_kept || record.kept(at, &self.overflow).is_some();
+                let stays = record.compact(at, &mut self.overflow, dropped);
                 if stays {
-                    after += record.usage(&self.histories);
-                    compaction.finds_alive |= record.at(at, &self.histories).is_some();
+                    after += record.usage(&self.overflow);
+                    compaction.finds_alive |= record.at(at, &self.overflow).is_some();
                 }
                 stays
             };
@@ -53,7 +53,7 @@ impl Index {
             seen += flags.len();
             let go_on = (next != NONE).then(|| self.tree.leaf(next).keys.key(0));
             if flags.contains(&false) {
-                self.tree.retain(&path, id, &flags, &self.histories);
+                self.tree.retain(&path, id, &flags, &self.overflow);
             }
             match go_on {
                 None => return true,

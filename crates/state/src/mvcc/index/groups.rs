@@ -75,11 +75,11 @@ impl Index {
         let span = Span::of(range);
         let below = |key: &[u8]| match key.is_empty() {
             true => Usage::default(),
-            false => self.tree.usage_below(key, &self.histories),
+            false => self.tree.usage_below(key, &self.overflow),
         };
         match span.end {
             End::Single => {
-                self.record(span.start).map_or_else(Usage::default, |r| r.usage(&self.histories))
+                self.record(span.start).map_or_else(Usage::default, |r| r.usage(&self.overflow))
             }
             End::Before(end) if end <= span.start => Usage::default(),
             End::Before(end) => below(end) - below(span.start),
@@ -111,7 +111,7 @@ impl Index {
                         ControlFlow::Break(())
                     }
                     Err(end) => {
-                        pass.add_to_rest(&key[..end], record.usage(&self.histories));
+                        pass.add_to_rest(&key[..end], record.usage(&self.overflow));
                         ControlFlow::Continue(())
                     }
                 }

@@ -34,7 +34,7 @@ pub use usage::Usage;
 use super::Revision;
 use super::value::tombstone_len;
 use log::Log;
-use record::{Histories, Record};
+use record::{Overflow, Record};
 use tree::{Path, Tree};
 
 /// The keys and their revisions. Changes must come in revision order, and reads must not be below the compacted
@@ -42,7 +42,7 @@ use tree::{Path, Tree};
 #[derive(Debug, Default)]
 pub struct Index {
     tree: Tree,
-    histories: Histories,
+    overflow: Overflow,
     log: Log,
     /// The main revision of the last change. It never falls.
     last: i64,
@@ -107,7 +107,7 @@ impl Index {
                 let record = &mut leaf.records[i];
                 let before = record.live();
                 let replaced = record.hash;
-                let put = record.put(at, has_lease, measure, &mut self.histories);
+                let put = record.put(at, has_lease, measure, &mut self.overflow);
                 self.digest -= u64::from(replaced);
                 let after = record.latest();
                 self.tree.update_usage(&path, before, after);
@@ -115,7 +115,7 @@ impl Index {
             }
             Err(i) => {
                 let (record, put) = Record::first(at, has_lease, measure);
-                self.tree.insert(&path, id, i, key, record, &self.histories);
+                self.tree.insert(&path, id, i, key, record, &self.overflow);
                 put
             }
         };
@@ -135,7 +135,7 @@ impl Index {
         let mut hash = record.hash;
         mutant!(DigestKeepsDeletedKey, hash = 0);
         self.digest -= u64::from(hash);
-        let previous = record.delete(at, tombstone_len(key), &mut self.histories)?;
+        let previous = record.delete(at, tombstone_len(key), &mut self.overflow)?;
         let after = record.latest();
         leaf.changed = at.main;
         debug_assert!(self.last <= at.main, "a delete comes out of revision order");
@@ -165,15 +165,15 @@ impl Index {
             match leaf.keys.search(key) {
                 Ok(i) => {
                     let record = &mut leaf.records[i];
-                    let before = record.usage(&self.histories);
+                    let before = record.usage(&self.overflow);
                     self.digest -= u64::from(record.hash);
-                    record.restore(change, &mut self.histories);
-                    let after = record.usage(&self.histories);
+                    record.restore(change, &mut self.overflow);
+                    let after = record.usage(&self.overflow);
                     self.tree.update_usage(&path, before, after);
                 }
                 Err(i) => {
                     let record = Record::restored(change);
-                    split = self.tree.insert(&path, id, i, key, record, &self.histories);
+                    split = self.tree.insert(&path, id, i, key, record, &self.overflow);
                 }
             }
             place = (!split).then_some((path, id, end));
@@ -183,15 +183,15 @@ impl Index {
     /// The version of a key that is alive at a main revision (`i64::MAX`: at the latest). Of several
     /// changes in one transaction the last one counts.
     pub fn get(&self, key: &[u8], at: i64) -> Option<Version> {
-        self.record(key)?.at(at, &self.histories)
+        self.record(key)?.at(at, &self.overflow)
     }
 
     /// The main revisions up to `until` that have changed a key, newest first.
     pub fn revisions_of(&self, key: &[u8], until: i64) -> impl Iterator<Item = i64> {
         let record = self.record(key);
         std::iter::successors(
-            record.and_then(|record| record.last_change(until, &self.histories)),
-            move |main| record?.last_change(main - 1, &self.histories),
+            record.and_then(|record| record.last_change(until, &self.overflow)),
+            move |main| record?.last_change(main - 1, &self.overflow),
         )
     }
 

@@ -51,15 +51,18 @@ struct Ended {
 
 /// The changes before the latest, in the order of revisions.
 #[derive(Debug, Default)]
-pub(super) struct History {
+struct History {
     older: Vec<Item>,
     ended: Vec<Ended>,
     /// The stored bytes of `older`.
     bytes: u64,
 }
 
-/// The histories of all keys that have one.
-pub(super) type Histories = Arena<History>;
+/// The data of all records that does not fit into their fixed size.
+#[derive(Debug, Default)]
+pub(super) struct Overflow {
+    histories: Arena<History>,
+}
 
 impl Item {
     fn new(revision: Revision, flags: u32, size: u32) -> Self {
@@ -180,9 +183,9 @@ impl Record {
     }
 
     /// The space used by all changes of the key.
-    pub fn usage(&self, histories: &Histories) -> Usage {
+    pub fn usage(&self, overflow: &Overflow) -> Usage {
         let mut usage = self.latest();
-        if let Some(history) = self.history(histories) {
+        if let Some(history) = self.history(overflow) {
             usage.versions += history.older.len() as u64;
             usage.bytes += history.bytes;
         }
@@ -191,28 +194,28 @@ impl Record {
 
     /// The version at a main revision.
     #[inline]
-    pub fn at(&self, at: i64, histories: &Histories) -> Option<Version> {
-        if self.latest.main <= at { self.alive() } else { self.older_at(at, histories) }
+    pub fn at(&self, at: i64, overflow: &Overflow) -> Option<Version> {
+        if self.latest.main <= at { self.alive() } else { self.older_at(at, overflow) }
     }
 
-    fn older_at(&self, at: i64, histories: &Histories) -> Option<Version> {
-        let history = self.history(histories)?;
+    fn older_at(&self, at: i64, overflow: &Overflow) -> Option<Version> {
+        let history = self.history(overflow)?;
         let i = history.older.partition_point(|item| item.main <= at).checked_sub(1)?;
         (!history.older[i].is_tombstone()).then(|| history.version(i, self))
     }
 
-    fn history<'a>(&self, histories: &'a Histories) -> Option<&'a History> {
-        (self.history != NONE).then(|| &histories[self.history])
+    fn history<'a>(&self, overflow: &'a Overflow) -> Option<&'a History> {
+        (self.history != NONE).then(|| &overflow.histories[self.history])
     }
 
     /// Moves the latest change into the history, before the next one takes its place.
-    fn archive(&mut self, next: Revision, histories: &mut Histories) {
+    fn archive(&mut self, next: Revision, overflow: &mut Overflow) {
         let last = self.latest.revision();
         assert!(next > last, "a change at {next:?} comes after one at {last:?}");
         if self.history == NONE {
-            self.history = histories.add(History::default());
+            self.history = overflow.histories.add(History::default());
         }
-        let history = &mut histories[self.history];
+        let history = &mut overflow.histories[self.history];
         if self.latest.is_tombstone() {
             let tombstone = u32::try_from(history.older.len()).expect("a history fits memory");
             let Self { created, version, .. } = *self;
@@ -231,10 +234,10 @@ impl Record {
         revision: Revision,
         has_lease: bool,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
-        histories: &mut Histories,
+        overflow: &mut Overflow,
     ) -> Put {
         let previous = self.alive();
-        self.archive(revision, histories);
+        self.archive(revision, overflow);
         // After a damaged version whose create revision and version number are unknown, the key
         // counts as new.
         let new = match previous.filter(|p| (p.created, p.version) != (0, 0)) {
@@ -253,21 +256,21 @@ impl Record {
         &mut self,
         revision: Revision,
         size: u32,
-        histories: &mut Histories,
+        overflow: &mut Overflow,
     ) -> Option<Version> {
         let previous = self.alive()?;
-        self.archive(revision, histories);
+        self.archive(revision, overflow);
         (self.latest, self.hash) = (Item::tombstone(revision, size), 0);
         Some(previous)
     }
 
     /// Loads a further stored change. A tombstone of a deleted key is skipped.
-    pub fn restore(&mut self, change: &Restored, histories: &mut Histories) {
+    pub fn restore(&mut self, change: &Restored, overflow: &mut Overflow) {
         if change.tombstone {
-            self.delete(change.revision, change.size, histories);
+            self.delete(change.revision, change.size, overflow);
         } else {
             let was_unknown = self.is_alive() && (self.created, self.version) == (0, 0);
-            self.put(change.revision, change.has_lease, |_| (change.size, change.hash), histories);
+            self.put(change.revision, change.has_lease, |_| (change.size, change.hash), overflow);
             if was_unknown {
                 (self.created, self.version) = (change.created, change.version);
             }
@@ -279,11 +282,11 @@ impl Record {
     pub fn compact(
         &mut self,
         at: i64,
-        histories: &mut Histories,
+        overflow: &mut Overflow,
         dropped: &mut Vec<(Revision, bool)>,
     ) -> bool {
         if self.history != NONE {
-            let history = &mut histories[self.history];
+            let history = &mut overflow.histories[self.history];
             let mut n = history.older.partition_point(|item| item.main <= at);
             if self.latest.main > at && n > 0 && history.older[n - 1].survives(at) {
                 n -= 1;
@@ -297,7 +300,7 @@ impl Record {
                 history.drop_first(n, dropped);
             }
             if history.older.is_empty() {
-                histories.remove(self.history);
+                overflow.histories.remove(self.history);
                 self.history = NONE;
             }
         }
@@ -310,8 +313,8 @@ impl Record {
 
     /// The put up to `at` that etcd's hashes count as kept by a compaction there. `None` if that transaction deleted
     /// and rewrote the key, because etcd looks at the generation that ends there.
-    pub fn kept(&self, at: i64, histories: &Histories) -> Option<Revision> {
-        let older = self.history(histories).map_or(&[][..], |h| &h.older);
+    pub fn kept(&self, at: i64, overflow: &Overflow) -> Option<Revision> {
+        let older = self.history(overflow).map_or(&[][..], |h| &h.older);
         let upto = &older[..older.partition_point(|item| item.main <= at)];
         let latest = (self.latest.main <= at).then_some(&self.latest);
         let mut back = latest.into_iter().chain(upto.iter().rev());
@@ -326,10 +329,10 @@ impl Record {
         &self,
         span: RangeInclusive<i64>,
         max: usize,
-        histories: &Histories,
+        overflow: &Overflow,
         mut visit: impl FnMut(Change),
     ) {
-        let older = self.history(histories).map_or(&[][..], |h| &h.older);
+        let older = self.history(overflow).map_or(&[][..], |h| &h.older);
         let first = older.partition_point(|item| item.main < *span.start());
         let mut previous = first.checked_sub(1).map(|i| &older[i]);
         let mut count = 0;
@@ -347,11 +350,11 @@ impl Record {
     }
 
     /// The newest main revision up to `until` that has changed the key.
-    pub fn last_change(&self, until: i64, histories: &Histories) -> Option<i64> {
+    pub fn last_change(&self, until: i64, overflow: &Overflow) -> Option<i64> {
         if self.latest.main <= until {
             return Some(self.latest.main);
         }
-        let older = &self.history(histories)?.older;
+        let older = &self.history(overflow)?.older;
         older[..older.partition_point(|item| item.main <= until)].last().map(|item| item.main)
     }
 }

@@ -15,7 +15,7 @@ use crate::mvcc::value::tombstone_len;
 
 impl Index {
     fn check(&self) {
-        self.tree.check(&self.histories);
+        self.tree.check(&self.overflow);
     }
 }
 

@@ -8,7 +8,7 @@ mod count;
 
 use super::arena::{Arena, NONE};
 use super::keys::{KEY_STEP, Keys, grow, shared};
-use super::record::{Histories, Record};
+use super::record::{Overflow, Record};
 use super::usage::{Sums, Usage};
 use count::Subtotals;
 
@@ -90,8 +90,8 @@ fn is_small(entries: usize, keys: &Keys) -> bool {
 }
 
 impl Leaf {
-    fn usage(&self, histories: &Histories) -> Usage {
-        self.records.iter().map(|record| record.usage(histories)).sum()
+    fn usage(&self, overflow: &Overflow) -> Usage {
+        self.records.iter().map(|record| record.usage(overflow)).sum()
     }
 
     /// Removes the keys from position `at` on, and returns them as a new leaf. The caller links this leaf to the new
@@ -201,7 +201,7 @@ impl Tree {
     }
 
     /// The space used by the keys less than this one.
-    pub fn usage_below(&self, key: &[u8], histories: &Histories) -> Usage {
+    pub fn usage_below(&self, key: &[u8], overflow: &Overflow) -> Usage {
         let mut node = self.root;
         let mut usage = Usage::default();
         for _ in 0..self.height {
@@ -212,7 +212,7 @@ impl Tree {
         }
         let leaf = &self.leaves[node];
         let (Ok(end) | Err(end)) = leaf.keys.search(key);
-        usage + leaf.records[..end].iter().map(|record| record.usage(histories)).sum()
+        usage + leaf.records[..end].iter().map(|record| record.usage(overflow)).sum()
     }
 
     /// Updates the sums along a path after a key's usage has changed. Only the difference matters.
@@ -231,7 +231,7 @@ impl Tree {
         i: usize,
         key: &[u8],
         record: Record,
-        histories: &Histories,
+        overflow: &Overflow,
     ) -> bool {
         self.len += 1;
         self.update_usage(path, Usage::default(), record.latest());
@@ -253,7 +253,7 @@ impl Tree {
             right.keys.reserve(ENTRIES_MAX);
         }
         let between = separator(&leaf.keys, &right.keys);
-        let taken = right.usage(histories);
+        let taken = right.usage(overflow);
         let right = self.leaves.add(right);
         self.leaves[id].next = right;
         self.add_child(path, path.len, between, right, taken);
@@ -293,7 +293,7 @@ impl Tree {
     }
 
     /// Keeps the keys of a leaf whose flag is set; the usage of the others must be zero. It invalidates the path.
-    pub fn retain(&mut self, path: &Path, id: u32, flags: &[bool], histories: &Histories) {
+    pub fn retain(&mut self, path: &Path, id: u32, flags: &[bool], overflow: &Overflow) {
         let leaf = &mut self.leaves[id];
         let before = leaf.records.len();
         debug_assert!(
@@ -306,12 +306,12 @@ impl Tree {
         leaf.records.shrink_to(leaf.records.len() + KEY_STEP);
         self.len -= (before - leaf.records.len()) as u64;
         if path.len > 0 && is_small(leaf.records.len(), &leaf.keys) {
-            self.join_leaf(path, histories);
+            self.join_leaf(path, overflow);
         }
     }
 
     /// Joins the small leaf at the path's end with a neighbour, and small nodes above it with theirs.
-    fn join_leaf(&mut self, path: &Path, histories: &Histories) {
+    fn join_leaf(&mut self, path: &Path, overflow: &Overflow) {
         let (node, i, left, right) = self.neighbours(path, path.len - 1);
         debug_assert_eq!(self.leaves[left].next, right, "the chain would lose a leaf");
         let taken = self.leaves.remove(right);
@@ -326,7 +326,7 @@ impl Tree {
         }
         let right = leaf.split_off(entries / 2);
         let between = separator(&leaf.keys, &right.keys);
-        let taken = right.usage(histories);
+        let taken = right.usage(overflow);
         let id = self.leaves.add(right);
         self.leaves[left].next = id;
         self.replace_right(node, i, between, id, taken);
@@ -405,9 +405,9 @@ fn child_of(inner: &Inner, key: &[u8]) -> usize {
 #[cfg(test)]
 impl Tree {
     /// Asserts the invariants in this file's header.
-    pub fn check(&self, histories: &Histories) {
+    pub fn check(&self, overflow: &Overflow) {
         let mut leaves = Vec::new();
-        let found = self.check_node(self.root, 0, (&[], None), &mut leaves, histories);
+        let found = self.check_node(self.root, 0, (&[], None), &mut leaves, overflow);
         assert_eq!(found, (self.len, self.total));
         leaves.push(NONE);
         for pair in leaves.windows(2) {
@@ -421,7 +421,7 @@ impl Tree {
         depth: usize,
         (from, end): (&[u8], Option<&[u8]>),
         leaves: &mut Vec<u32>,
-        histories: &Histories,
+        overflow: &Overflow,
     ) -> (u64, Usage) {
         let keys =
             if depth == self.height { &self.leaves[node].keys } else { &self.inners[node].keys };
@@ -435,7 +435,7 @@ impl Tree {
             assert!(depth == 0 || !all.is_empty(), "only the root may be empty");
             assert!(leaf.records.iter().all(|record| record.changed() <= leaf.changed));
             leaves.push(node);
-            return (keys.len() as u64, leaf.usage(histories));
+            return (keys.len() as u64, leaf.usage(overflow));
         }
         let inner = &self.inners[node];
         assert!(inner.children.len() > 1 && inner.children.len() == all.len() + 1);
@@ -443,7 +443,7 @@ impl Tree {
         for (i, child) in inner.children.iter().enumerate() {
             let from = if i == 0 { from } else { &all[i - 1] };
             let end = all.get(i).map(|k| &k[..]).or(end);
-            let (len, usage) = self.check_node(*child, depth + 1, (from, end), leaves, histories);
+            let (len, usage) = self.check_node(*child, depth + 1, (from, end), leaves, overflow);
             assert_eq!(usage, inner.sums.get(i));
             sum = (sum.0 + len, sum.1 + usage);
         }

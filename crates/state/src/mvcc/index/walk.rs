@@ -31,7 +31,7 @@ impl Index {
     ) -> Walked {
         let mut key = Vec::new();
         self.pass(&Span::of(range), after, budget, |leaf, i, record| {
-            let Some(version) = record.at(at, &self.histories) else {
+            let Some(version) = record.at(at, &self.overflow) else {
                 return ControlFlow::Continue(());
             };
             let prefix = leaf.keys.prefix();
@@ -80,7 +80,7 @@ impl Index {
             End::Before(end) => Some(end),
             End::Never => None,
         };
-        self.tree.count_at((span.start, end), at, budget, &self.histories)
+        self.tree.count_at((span.start, end), at, budget, &self.overflow)
     }
 
     /// Like [`count`](Self::count), but returns `None` if the range would have to be walked. The
@@ -105,7 +105,7 @@ impl Index {
         mut name: impl FnMut(Revision),
     ) -> Walked {
         self.pass(&Span { start: b"", end: End::Never }, after, budget, |_, _, record| {
-            if let Some(revision) = record.kept(at, &self.histories) {
+            if let Some(revision) = record.kept(at, &self.overflow) {
                 name(revision);
             }
             ControlFlow::Continue(())
@@ -122,7 +122,7 @@ impl Index {
         mut visit: impl FnMut(&[u8], Revision, Option<u32>),
     ) -> Walked {
         self.pass(&Span { start: b"", end: End::Never }, after, budget, |leaf, i, record| {
-            if let Some(version) = record.at(at, &self.histories) {
+            if let Some(version) = record.at(at, &self.overflow) {
                 let hash = (record.alive() == Some(version)).then_some(record.hash);
                 visit(&leaf.keys.key(i), version.modified, hash);
             }

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 
-use super::super::record::Histories;
+use super::super::record::Overflow;
 use super::super::types::Counted;
 use super::{Leaf, Tree, child_of};
 
@@ -38,7 +38,7 @@ type Bounds<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 /// One step of a count.
 struct Walk<'a> {
     tree: &'a Tree,
-    histories: &'a Histories,
+    overflow: &'a Overflow,
     at: i64,
     budget: usize,
     keys: u64,
@@ -53,9 +53,9 @@ impl Tree {
         (start, end): (&[u8], Option<&[u8]>),
         at: i64,
         budget: usize,
-        histories: &Histories,
+        overflow: &Overflow,
     ) -> Counted {
-        let mut walk = Walk { tree: self, histories, at, budget, keys: 0, cost: 0 };
+        let mut walk = Walk { tree: self, overflow, at, budget, keys: 0, cost: 0 };
         let bounds = (Some(start), end.map(|end| end.max(start)));
         let next = walk.node(self.root, self.height, bounds).break_value();
         Counted { keys: walk.keys, cost: walk.cost, next }
@@ -103,7 +103,7 @@ impl Walk<'_> {
         let position = |key: &[u8]| leaf.keys.search(key).unwrap_or_else(|i| i);
         let records =
             &leaf.records[start.map_or(0, position)..end.map_or(leaf.records.len(), position)];
-        self.keys += records.iter().filter_map(|r| r.at(self.at, self.histories)).count() as u64;
+        self.keys += records.iter().filter_map(|r| r.at(self.at, self.overflow)).count() as u64;
         self.cost += records.len();
     }
 }
