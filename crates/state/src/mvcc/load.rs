@@ -119,8 +119,8 @@ impl Rows {
         let version = kv.version;
         let size = value.len() as u32;
         let hash = if tombstone { 0 } else { kv.row_hash() };
-        let has_lease = kv.lease != 0 || is_unknown;
-        let change = Restored { revision, tombstone, created, version, size, hash, has_lease };
+        let change =
+            Restored { revision, tombstone, created, version, size, hash, lease: kv.lease };
         self.builder.push(kv.key, change);
         Ok(())
     }

@@ -12,7 +12,6 @@ mod history;
 mod holds;
 pub mod index;
 mod index_lock;
-mod keys_only;
 mod load;
 mod pace;
 mod previous;

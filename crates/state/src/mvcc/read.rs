@@ -30,7 +30,7 @@ pub(super) const VALUE_COST_FACTOR: usize = 20;
 const BYTES_PER_KEY: usize = 64;
 
 /// The work of reading a stored version of this length, in visited keys.
-pub(super) fn value_cost(len: usize) -> usize {
+fn value_cost(len: usize) -> usize {
     VALUE_COST_FACTOR + len / BYTES_PER_KEY
 }
 

@@ -103,8 +103,8 @@ fn begin(
 }
 
 impl Search {
-    /// Whether the next step may block on the disk. This happens only if a sort by value, or a keys-only
-    /// response with leases, needs a version that is not cached.
+    /// Whether the next step may block on the disk. This happens only if a sort by value needs a
+    /// version that is not cached.
     pub fn is_cold(&self) -> bool {
         self.progress.is_cold
     }
@@ -159,8 +159,8 @@ impl Progress {
         if more {
             return Ok(None);
         }
-        let body = if !selection.keys.blocks.is_empty() {
-            Body::Keys(take(&mut selection.keys.blocks))
+        let body = if !selection.keys.is_empty() {
+            Body::Keys(take(&mut selection.keys))
         } else if !selection.items.is_empty() {
             let items = take(&mut selection.items);
             let recent = take(&mut self.recent);

@@ -15,13 +15,13 @@ use etch_api::range::KeyRange;
 
 use super::Revision;
 use super::index::{Version, Walked};
-use super::keys_only::{KeyBlock, KeyList};
 use super::read::{VALUE_COST_FACTOR, View};
-use super::reply::field_len;
+use super::reply::{field_head, field_len};
 use super::store::WALK;
+use super::tree::corrupt;
 use super::value::KeyValue;
 
-/// A selected version: the revision under which it is stored, and its encoded length.
+/// A selected version: the revision under which it is stored, and its encoded length in the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub revision: Revision,
@@ -46,14 +46,12 @@ pub(crate) struct Query<'a> {
     pub counts_all: bool,
     /// The maximum number of keys visited per step.
     pub step: usize,
-    /// Whether only an upper bound of the response's length is wanted, for which no lease is read.
-    pub is_estimate: bool,
 }
 
 impl<'a> Query<'a> {
     /// The query for a request's whole response.
     pub fn new(request: &'a RangeRequest, range: &'a KeyRange, at: i64) -> Self {
-        Self { request, range, at, counts_all: true, step: WALK, is_estimate: false }
+        Self { request, range, at, counts_all: true, step: WALK }
     }
 
     /// How many keys the answer may have.
@@ -82,24 +80,15 @@ impl<'a> Query<'a> {
     fn sorts(&self) -> bool {
         self.target() != SortTarget::Key || self.is_descending()
     }
+}
 
-    /// The `KeyValue` of a keys-only response, from the index alone. `None` if the version's lease must be read.
-    fn only_key<'k>(&self, version: &Version, key: &'k [u8]) -> Option<KeyValue<'k>> {
-        let lease = match (version.has_lease, self.is_estimate) {
-            (false, _) => 0,
-            // No ID has a longer encoding.
-            (true, true) => -1,
-            (true, false) => return None,
-        };
-        Some(KeyValue {
-            key,
-            created: version.created,
-            modified: version.modified.main,
-            version: version.version,
-            value: b"",
-            lease,
-        })
-    }
+/// The `KeyValue` of a keys-only response. `None` if the version's lease is unknown, because its row is damaged.
+///
+/// Call this with the index locked, because an installed snapshot replaces the list of damaged rows with the index.
+fn without_value<'k>(view: &impl View, key: &'k [u8], version: &Version) -> Option<KeyValue<'k>> {
+    let Version { modified, created, version, lease, .. } = *version;
+    view.store().unknown.check(modified).ok()?;
+    Some(KeyValue { key, created, modified: modified.main, version, value: b"", lease })
 }
 
 /// Whether a request's filters let a version through.
@@ -140,8 +129,35 @@ enum Rank {
 struct Ranked {
     rank: Rank,
     item: Item,
-    /// The encoded `KeyValue`, for a keys-only response. `None` if the version's lease must be read.
-    kv: Option<Bytes>,
+    /// For a keys-only response: the offset of the encoded `KeyValue` in [`Run::kvs`], unless the lease is unknown.
+    offset: Option<usize>,
+}
+
+/// The sorted versions of one step that are not merged yet.
+#[derive(Debug)]
+struct Run {
+    versions: std::vec::IntoIter<Ranked>,
+    /// The encoded `KeyValue`s, for a keys-only response.
+    kvs: Vec<u8>,
+}
+
+impl Run {
+    /// Sorts `versions`, whose offsets refer to `all_kvs`, and keeps the first `limit`. The others cannot be in the
+    /// response, and are freed now instead of all at once in the last step.
+    fn new(mut versions: Vec<Ranked>, all_kvs: &[u8], limit: usize) -> Self {
+        versions.sort_by(|a, b| a.rank.cmp(&b.rank));
+        versions.truncate(limit);
+        versions.shrink_to_fit();
+        let mut kvs = Vec::new();
+        for Ranked { item, offset, .. } in &mut versions {
+            if let Some(offset) = offset {
+                let from = std::mem::replace(offset, kvs.len());
+                kvs.extend_from_slice(&all_kvs[from..][..item.size as usize]);
+            }
+        }
+        kvs.shrink_to_fit();
+        Self { versions: versions.into_iter(), kvs }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,7 +168,7 @@ enum Phase {
     Count,
     /// The sorted lists of versions that the earlier steps produced are being merged into the response order.
     Merge,
-    /// All versions are selected. A keys-only response may still have to read leases.
+    /// All versions are selected.
     Selected,
 }
 
@@ -172,12 +188,14 @@ pub(crate) struct Selection {
     /// The number of visited keys that have passed the request's revision filters.
     passed: usize,
     /// For a custom order: the sorted run of each step, and the rank of each run's head.
-    runs: Vec<std::vec::IntoIter<Ranked>>,
+    runs: Vec<Run>,
     heads: BinaryHeap<Reverse<(Rank, usize)>>,
     /// The versions, unless the response is keys-only.
     pub items: VecDeque<Vec<Item>>,
-    /// The `kvs` fields of a keys-only response.
-    pub keys: KeyList,
+    /// The `kvs` fields of a keys-only response, which are encoded from the index.
+    pub keys: VecDeque<Bytes>,
+    /// A version in a keys-only response whose lease is unknown. The selection then fails.
+    damaged: Option<Revision>,
     /// How many `kvs` there are, and how many bytes their fields take.
     pub kvs: usize,
     pub kvs_len: usize,
@@ -188,22 +206,48 @@ pub(crate) struct Selection {
     pub last: Option<Item>,
 }
 
+/// The result of visiting keys in one step. `count` and `passed` are the new values for the [`Selection`].
+struct Walk {
+    end: Walked,
+    count: u64,
+    passed: usize,
+}
+
 /// The part of the response that one step adds.
+#[derive(Default)]
 struct Block {
     items: Vec<Item>,
-    keys: KeyBlock,
+    /// The `kvs` fields of a keys-only response.
+    keys: BytesMut,
     kvs: usize,
     len: usize,
+    last: Option<Item>,
+    damaged: Option<Revision>,
 }
 
 impl Block {
-    fn with_capacity(room: usize) -> Self {
-        Self { items: Vec::with_capacity(room), keys: KeyBlock::default(), kvs: 0, len: 0 }
+    fn new(query: Query<'_>, room: usize) -> Self {
+        let room = if query.request.keys_only { 0 } else { room };
+        Self { items: Vec::with_capacity(room), ..Self::default() }
     }
 
-    fn add(&mut self, item: Item) {
+    /// Adds a version whose row is read when the response is encoded.
+    fn add_row(&mut self, item: Item) {
         self.items.push(item);
+        self.count(item);
+    }
+
+    /// Adds a version of a keys-only response. The caller must append its `KeyValue` to the returned buffer.
+    fn add_key(&mut self, item: Item) -> &mut BytesMut {
+        self.count(item);
+        field_head(item.size as usize, &mut self.keys);
+        &mut self.keys
+    }
+
+    fn count(&mut self, item: Item) {
+        self.kvs += 1;
         self.len += field_len(item.size);
+        self.last = Some(item);
     }
 }
 
@@ -222,7 +266,8 @@ impl Selection {
             runs: Vec::new(),
             heads: BinaryHeap::new(),
             items: VecDeque::new(),
-            keys: KeyList::default(),
+            keys: VecDeque::new(),
+            damaged: None,
             kvs: 0,
             kvs_len: 0,
             more: false,
@@ -249,8 +294,10 @@ impl Selection {
             Phase::Merge => self.merge(query),
             Phase::Selected => Phase::Selected,
         };
-        Ok(self.phase != Phase::Selected
-            || self.keys.fill_gaps(view, query.step, &mut self.kvs_len)?)
+        match self.damaged {
+            Some(revision) => Err(corrupt(revision, "is damaged")),
+            None => Ok(self.phase != Phase::Selected),
+        }
     }
 
     /// Returns the number of keys for which to preallocate memory in a step that visits up to `step` keys.
@@ -258,99 +305,102 @@ impl Selection {
         self.room.saturating_sub(self.count as usize).min(step)
     }
 
-    /// Collects keys in index order.
-    fn find(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
-        let Query { range, at, .. } = query;
-        let limit = query.limit();
+    /// Visits up to `budget` further keys. Calls `found` with each version that passes the filters, and with the number
+    /// of versions that have passed before it. The selection does not change, so that a failed step can be repeated.
+    fn walk(
+        &self,
+        view: &impl View,
+        query: Query<'_>,
+        budget: usize,
+        mut found: impl FnMut(usize, &[u8], &Version),
+    ) -> io::Result<Walk> {
+        let Query { request, range, at, .. } = query;
         let index_limit = query.index_limit() as u64;
-        let keys_only = query.request.keys_only;
-        let mut block = Block::with_capacity(if keys_only { 0 } else { self.room(query.step) });
         let mut count = self.count;
         let mut passed = self.passed;
-        let last = &mut self.last;
         let mut unknown = None;
-        let walked =
-            view.visit(range, at, self.after.as_deref(), query.step, &mut |key, version| {
-                if version.version <= 0 {
-                    unknown = Some(version.modified);
-                }
-                count += 1;
-                if passes(query.request, version) {
-                    passed += 1;
-                    // A key beyond the limit is visited only to set `more`.
-                    if passed <= limit {
-                        *last = Some(version.into());
-                        block.kvs += 1;
-                        if !keys_only {
-                            block.add(version.into());
-                        } else if let Some(kv) = query.only_key(version, key) {
-                            block.keys.add(&kv);
-                        } else {
-                            block.keys.add_gap(version.modified);
-                        }
-                    }
-                }
-                if count < index_limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            });
-        unknown.map_or(Ok(()), |at| view.store().unknown.check(at))?;
-        (self.count, self.passed) = (count, passed);
-        self.add(block);
-        Ok(self.phase_after_walk(view, query, walked))
-    }
-
-    /// Collects keys for a custom order.
-    fn find_ranked(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
-        let Query { range, at, .. } = query;
-        let target = query.target();
-        let descending = query.is_descending();
-        let by_value = target == SortTarget::Value;
-        let step = if by_value { query.step.div_ceil(VALUE_COST_FACTOR) } else { query.step };
-        let mut run = Vec::with_capacity(self.room(step));
-        let mut count = self.count;
-        let index_limit = query.index_limit() as u64;
-        let mut unknown = None;
-        let walked = view.visit(range, at, self.after.as_deref(), step, &mut |key, version| {
+        let end = view.visit(range, at, self.after.as_deref(), budget, &mut |key, version| {
             if version.version <= 0 {
                 unknown = Some(version.modified);
             }
             count += 1;
-            if passes(query.request, version) {
-                let number = match target {
-                    SortTarget::Version => version.version,
-                    SortTarget::Create => version.created,
-                    SortTarget::Mod => version.modified.main,
-                    SortTarget::Key | SortTarget::Value => count as i64,
-                };
-                let kv = match query.request.keys_only && !by_value {
-                    true => query.only_key(version, key).as_ref().map(encoded),
-                    false => None,
-                };
-                let rank = Rank::Number(if descending { !number } else { number });
-                run.push(Ranked { rank, item: version.into(), kv });
+            if passes(request, version) {
+                found(passed, key, version);
+                passed += 1;
             }
             if count < index_limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         unknown.map_or(Ok(()), |at| view.store().unknown.check(at))?;
-        if by_value {
-            for ranked in &mut run {
-                ranked.rank_by_value(view.value(ranked.item.revision)?, query)?;
-            }
-        }
-        (self.count, self.passed) = (count, self.passed + run.len());
-        run.sort_by(|a, b| a.rank.cmp(&b.rank));
-        // Versions beyond the limit cannot be in the response. Free them now, not all at once in
-        // the last step.
-        run.truncate(query.limit());
-        if let Some(first) = run.first() {
-            self.heads.push(Reverse((first.rank.clone(), self.runs.len())));
-            self.runs.push(run.into_iter());
-        }
-        Ok(self.phase_after_walk(view, query, walked))
+        Ok(Walk { end, count, passed })
     }
 
-    /// The next phase after a step that has collected keys.
-    fn phase_after_walk(&mut self, view: &impl View, query: Query<'_>, walked: Walked) -> Phase {
-        if let Walked::More(key) = walked {
+    /// Collects keys in index order.
+    fn find(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
+        let limit = query.limit();
+        let keys_only = query.request.keys_only;
+        let mut block = Block::new(query, self.room(query.step));
+        let walk = self.walk(view, query, query.step, |position, key, version| {
+            if position >= limit {
+                // A key beyond the limit is visited only to set `more`.
+            } else if !keys_only {
+                block.add_row(version.into());
+            } else if let Some(kv) = without_value(view, key, version) {
+                let item = Item { revision: version.modified, size: kv.encoded_len() as u32 };
+                kv.encode(block.add_key(item));
+            } else {
+                block.damaged = Some(version.modified);
+            }
+        })?;
+        self.add(block);
+        Ok(self.finish_walk(view, query, walk))
+    }
+
+    /// Collects keys for a custom order.
+    fn find_ranked(&mut self, view: &impl View, query: Query<'_>) -> io::Result<Phase> {
+        let target = query.target();
+        let descending = query.is_descending();
+        let by_value = target == SortTarget::Value;
+        let step = if by_value { query.step.div_ceil(VALUE_COST_FACTOR) } else { query.step };
+        let mut versions = Vec::with_capacity(self.room(step));
+        let mut kvs = BytesMut::new();
+        let walk = self.walk(view, query, step, |position, key, version| {
+            let number = match target {
+                SortTarget::Version => version.version,
+                SortTarget::Create => version.created,
+                SortTarget::Mod => version.modified.main,
+                SortTarget::Key | SortTarget::Value => position as i64,
+            };
+            let rank = Rank::Number(if descending { !number } else { number });
+            let mut ranked = Ranked { rank, item: version.into(), offset: None };
+            if query.request.keys_only
+                && let Some(kv) = without_value(view, key, version)
+            {
+                let offset = kvs.len();
+                kv.encode(&mut kvs);
+                (ranked.offset, ranked.item.size) = (Some(offset), (kvs.len() - offset) as u32);
+            }
+            versions.push(ranked);
+        })?;
+        if by_value {
+            for Ranked { rank, item, .. } in &mut versions {
+                let row = view.value(item.revision)?;
+                let value = row.slice_ref(KeyValue::decode_row(item.revision, &row)?.value);
+                *rank =
+                    if descending { Rank::Descending(Reverse(value)) } else { Rank::Value(value) };
+            }
+        }
+        let run = Run::new(versions, &kvs, query.limit());
+        if let Some(first) = run.versions.as_slice().first() {
+            self.heads.push(Reverse((first.rank.clone(), self.runs.len())));
+            self.runs.push(run);
+        }
+        Ok(self.finish_walk(view, query, walk))
+    }
+
+    /// Records the progress of a walk, and returns the next phase.
+    fn finish_walk(&mut self, view: &impl View, query: Query<'_>, walk: Walk) -> Phase {
+        (self.count, self.passed) = (walk.count, walk.passed);
+        if let Walked::More(key) = walk.end {
             self.after = Some(key);
             return Phase::Find;
         }
@@ -389,22 +439,20 @@ impl Selection {
     fn merge(&mut self, query: Query<'_>) -> Phase {
         let left = query.limit().min(self.passed) - self.kvs;
         let most = left.min(query.step);
-        let mut block = Block::with_capacity(if query.request.keys_only { 0 } else { most });
+        let mut block = Block::new(query, most);
         while block.kvs < most
             && let Some(mut head) = self.heads.peek_mut()
         {
-            let run = &mut self.runs[head.0.1];
-            let ranked = run.next().expect("a run with a head has a version");
-            match run.as_slice().first() {
+            let Run { versions, kvs } = &mut self.runs[head.0.1];
+            let Ranked { item, offset, .. } = versions.next().expect("a run has its head");
+            match versions.as_slice().first() {
                 Some(next) => head.0.0 = next.rank.clone(),
                 None => drop(PeekMut::pop(head)),
             }
-            self.last = Some(ranked.item);
-            block.kvs += 1;
-            match ranked.kv {
-                Some(kv) => block.keys.add_encoded(&kv),
-                None if query.request.keys_only => block.keys.add_gap(ranked.item.revision),
-                None => block.add(ranked.item),
+            match offset {
+                Some(at) => block.add_key(item).extend_from_slice(&kvs[at..][..item.size as usize]),
+                None if query.request.keys_only => block.damaged = Some(item.revision),
+                None => block.add_row(item),
             }
         }
         self.add(block);
@@ -413,11 +461,15 @@ impl Selection {
 
     fn add(&mut self, block: Block) {
         self.kvs += block.kvs;
-        self.kvs_len += block.len + block.keys.len();
+        self.kvs_len += block.len;
+        self.last = block.last.or(self.last);
+        self.damaged = self.damaged.or(block.damaged);
         if !block.items.is_empty() {
             self.items.push_back(block.items);
         }
-        self.keys.push(block.keys);
+        if !block.keys.is_empty() {
+            self.keys.push_back(block.keys.freeze());
+        }
     }
 
     /// Appends the `kvs` fields.
@@ -428,7 +480,7 @@ impl Selection {
             }
             view.encode(items, out)?;
         }
-        self.keys.blocks.iter().for_each(|keys| out.extend_from_slice(keys));
+        self.keys.iter().for_each(|keys| out.extend_from_slice(keys));
         Ok(())
     }
 }
@@ -440,25 +492,4 @@ pub(crate) fn select(view: &impl View, query: Query<'_>) -> io::Result<Selection
         view.proceed()?;
     }
     Ok(selection)
-}
-
-impl Ranked {
-    fn rank_by_value(&mut self, stored: Bytes, query: Query<'_>) -> io::Result<()> {
-        let kv = KeyValue::decode_row(self.item.revision, &stored)?;
-        let value = stored.slice_ref(kv.value);
-        if query.request.keys_only {
-            self.kv = Some(encoded(&KeyValue { value: b"", ..kv }));
-        }
-        self.rank = match query.is_descending() {
-            true => Rank::Descending(Reverse(value)),
-            false => Rank::Value(value),
-        };
-        Ok(())
-    }
-}
-
-fn encoded(kv: &KeyValue<'_>) -> Bytes {
-    let mut out = BytesMut::with_capacity(kv.encoded_len());
-    kv.encode(&mut out);
-    out.freeze()
 }

@@ -10,9 +10,9 @@ use etch_api::range::KeyRange;
 use etch_api::{Error, wire};
 
 use super::holds::Hold;
-use super::read::{Pinned, ReadError, View as _, resolve};
+use super::read::{Pinned, ReadError, resolve};
 use super::reply::Body;
-use super::select::{Query, Selection, select};
+use super::select::{Item, Query, Selection, select};
 use super::store::Store;
 use super::value::KeyValue;
 use super::{Paging, RangeReply, Revision};
@@ -133,8 +133,8 @@ impl RangeChunks {
         selection.encode_kvs(view, &mut body)?;
         // As in etcd, the stream goes on after the last key of the answer, whatever its order.
         let last = selection.last.filter(|_| selection.more);
-        let next =
-            last.map(|last| after(last.revision, &view.value(last.revision)?)).transpose()?;
+        let key_after = |last: Item| after(last.revision, &body[body.len() - last.size as usize..]);
+        let next = last.map(key_after).transpose()?;
         let rest = match &next {
             Some(next) if self.sent + selection.kvs as i64 == self.total => {
                 let count = RangeRequest { count_only: true, ..RangeRequest::default() };
@@ -170,9 +170,9 @@ impl RangeChunks {
     }
 }
 
-/// The key that comes right after that of a stored version.
-fn after(revision: Revision, stored: &[u8]) -> io::Result<Bytes> {
-    let kv = KeyValue::decode_row(revision, stored)?;
+/// The key that comes right after that of an encoded `KeyValue`.
+fn after(revision: Revision, encoded: &[u8]) -> io::Result<Bytes> {
+    let kv = KeyValue::decode_row(revision, encoded)?;
     Ok([kv.key, &[0]].concat().into())
 }
 

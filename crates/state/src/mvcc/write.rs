@@ -207,7 +207,7 @@ impl WriteBatch<'_> {
         let at = self.next();
         let mut kv = KeyValue { key, created: 0, modified: at.main, version: 0, value, lease };
         let mut len = 0;
-        let put = self.index.write().put(key, at, lease != 0, |new| {
+        let put = self.index.write().put(key, at, lease, |new| {
             (kv.created, kv.version) = (new.created, new.version);
             len = kv.encoded_len();
             (u32::try_from(len).expect("a request is smaller than 4 GiB"), kv.row_hash())

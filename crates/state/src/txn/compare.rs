@@ -46,7 +46,7 @@ pub(super) fn choose<'a>(view: &impl View, request: &'a TxnRequest) -> io::Resul
     Ok(Choice { succeeded, compared, ops, nested })
 }
 
-/// Whether a comparison needs the key's value or lease, which the index does not have.
+/// Whether a comparison reads the stored row, for the key's value or lease.
 pub(crate) fn reads_value(compare: &Compare) -> bool {
     matches!(compare.target.try_into(), Ok(CompareTarget::Value | CompareTarget::Lease))
 }

@@ -213,12 +213,7 @@ impl<'s> Estimator<'s> {
         is_past: bool,
     ) -> Option<Selection> {
         let at = if is_past { request.revision } else { self.view.revision };
-        let query = Query {
-            counts_all: false,
-            step: STEP,
-            is_estimate: true,
-            ..Query::new(request, range, at)
-        };
+        let query = Query { counts_all: false, step: STEP, ..Query::new(request, range, at) };
         self.steps = self.steps.checked_sub(1)?;
         let mut selection = Selection::new(&self.view, query);
         while selection.step(&self.view, query).ok()? {

@@ -236,6 +236,27 @@ fn keys_are_not_sorted_by_an_unknown_version() {
 }
 
 #[test]
+fn a_list_of_keys_fails_only_if_it_would_show_an_unknown_lease() {
+    let puts = [put("a", "1"), put("b", "1"), put("b", "SPOILED"), put("c", "1")];
+    let (_, state) = started_with(puts, 1);
+    for order in [SortOrder::None, SortOrder::Descend] {
+        let list = |limit, revision| {
+            state.store().range(&RangeRequest {
+                key: "a".into(),
+                range_end: "z".into(),
+                keys_only: true,
+                sort_order: order.into(),
+                limit,
+                revision,
+                ..RangeRequest::default()
+            })
+        };
+        assert_eq!((list(1, 0).unwrap().kvs, list(0, 3).unwrap().kvs), (1, 2));
+        assert!(matches!(list(2, 0), Err(ReadError::Io(_))), "{order:?}");
+    }
+}
+
+#[test]
 fn a_raise_of_the_revision_is_found_after_a_damaged_row() {
     let disk = MemDisk::new();
     let row = |billions: i64| Revision::new(billions * FIXED_RAISE, 0).encode();

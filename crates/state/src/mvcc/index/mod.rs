@@ -88,7 +88,7 @@ impl Index {
         &mut self,
         key: &[u8],
         at: Revision,
-        has_lease: bool,
+        lease: i64,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
     ) -> Put {
         debug_assert!(self.last <= at.main, "a put comes out of revision order");
@@ -105,16 +105,16 @@ impl Index {
         let put = match leaf.keys.search(key) {
             Ok(i) => {
                 let record = &mut leaf.records[i];
-                let before = record.live();
+                let before = record.live(&self.overflow);
                 let replaced = record.hash;
-                let put = record.put(at, has_lease, measure, &mut self.overflow);
+                let put = record.put(at, lease, measure, &mut self.overflow);
                 self.digest -= u64::from(replaced);
-                let after = record.latest();
+                let after = record.latest(&self.overflow);
                 self.tree.update_usage(&path, before, after);
                 put
             }
             Err(i) => {
-                let (record, put) = Record::first(at, has_lease, measure);
+                let (record, put) = Record::first(at, lease, measure, &mut self.overflow);
                 self.tree.insert(&path, id, i, key, record, &self.overflow);
                 put
             }
@@ -131,12 +131,12 @@ impl Index {
         let leaf = self.tree.leaf_mut(id);
         let i = leaf.keys.search(key).ok()?;
         let record = &mut leaf.records[i];
-        let before = record.live();
+        let before = record.live(&self.overflow);
         let mut hash = record.hash;
         mutant!(DigestKeepsDeletedKey, hash = 0);
         self.digest -= u64::from(hash);
         let previous = record.delete(at, tombstone_len(key), &mut self.overflow)?;
-        let after = record.latest();
+        let after = record.latest(&self.overflow);
         leaf.changed = at.main;
         debug_assert!(self.last <= at.main, "a delete comes out of revision order");
         self.last = at.main;
@@ -172,7 +172,7 @@ impl Index {
                     self.tree.update_usage(&path, before, after);
                 }
                 Err(i) => {
-                    let record = Record::restored(change);
+                    let record = Record::restored(change, &mut self.overflow);
                     split = self.tree.insert(&path, id, i, key, record, &self.overflow);
                 }
             }

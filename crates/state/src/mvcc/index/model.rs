@@ -63,7 +63,7 @@ impl Index {
         &mut self,
         key: &[u8],
         revision: Revision,
-        has_lease: bool,
+        lease: i64,
         size: impl FnOnce(&NewVersion) -> u32,
     ) -> Put {
         let history = self.keys.entry(key.to_vec()).or_default();
@@ -74,7 +74,7 @@ impl Index {
         };
         let NewVersion { created, version } = new;
         let size = size(&new);
-        let alive = Some(Version { modified: revision, created, version, size, has_lease });
+        let alive = Some(Version { modified: revision, created, version, size, lease });
         history.push(Entry { revision, alive });
         Put { created, version, previous }
     }
@@ -90,22 +90,17 @@ impl Index {
     /// Loads one stored change.
     pub fn restore(&mut self, key: &[u8], change: Restored) {
         let known = self.keys.contains_key(key);
-        let Restored { revision, tombstone, created, version, size, has_lease, .. } = change;
+        let Restored { revision, tombstone, created, version, size, lease, .. } = change;
         if known {
             if tombstone {
                 self.delete(key, revision);
             } else {
-                self.put(key, revision, has_lease, |_| size);
+                self.put(key, revision, lease, |_| size);
             }
             return;
         }
-        let alive = (!tombstone).then_some(Version {
-            modified: revision,
-            created,
-            version,
-            size,
-            has_lease,
-        });
+        let alive =
+            (!tombstone).then_some(Version { modified: revision, created, version, size, lease });
         self.keys.insert(key.to_vec(), vec![Entry { revision, alive }]);
     }
 

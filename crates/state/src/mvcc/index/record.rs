@@ -35,7 +35,15 @@ const _: () = assert!(size_of::<Record>() == 40);
 struct Item {
     main: i64,
     sub: u32,
-    /// The length of the stored `KeyValue`.
+    /// The length of the stored `KeyValue`. With the flag `LEASED`, it is instead the slot in `Overflow::leased` that
+    /// has the length, so that changes without a lease need no room for a lease ID.
+    size_or_slot: u32,
+}
+
+/// The lease ID of a put, and the length of its stored `KeyValue`.
+#[derive(Clone, Copy, Debug, Default)]
+struct Leased {
+    lease: i64,
     size: u32,
 }
 
@@ -62,26 +70,44 @@ struct History {
 #[derive(Debug, Default)]
 pub(super) struct Overflow {
     histories: Arena<History>,
+    leased: Arena<Leased>,
 }
 
 impl Item {
-    fn new(revision: Revision, flags: u32, size: u32) -> Self {
+    fn new(revision: Revision, flags: u32, size_or_slot: u32) -> Self {
         assert!((0..SUB_END).contains(&revision.sub), "a transaction has fewer than 2^30 changes");
-        Self { main: revision.main, sub: revision.sub as u32 | flags, size }
+        Self { main: revision.main, sub: revision.sub as u32 | flags, size_or_slot }
     }
 
-    fn put(revision: Revision, has_lease: bool, size: u32) -> Self {
-        Self::new(revision, if has_lease { LEASED } else { 0 }, size)
+    fn put(revision: Revision, lease: i64, size: u32, leased: &mut Arena<Leased>) -> Self {
+        match lease {
+            0 => Self::new(revision, 0, size),
+            _ => Self::new(revision, LEASED, leased.add(Leased { lease, size })),
+        }
     }
 
     fn tombstone(revision: Revision, size: u32) -> Self {
         Self::new(revision, TOMBSTONE, size)
     }
 
+    /// The lease ID or 0, and the length of the stored `KeyValue`.
+    #[inline]
+    fn lease_and_size(&self, leased: &Arena<Leased>) -> Leased {
+        match self.sub & LEASED {
+            0 => Leased { lease: 0, size: self.size_or_slot },
+            _ => leased[self.size_or_slot],
+        }
+    }
+
+    fn size(&self, leased: &Arena<Leased>) -> u64 {
+        self.lease_and_size(leased).size.into()
+    }
+
     /// The version that this put has written.
-    fn version(&self, created: i64, version: i64) -> Version {
-        let has_lease = self.sub & LEASED != 0;
-        Version { modified: self.revision(), created, version, size: self.size, has_lease }
+    #[inline]
+    fn version(&self, created: i64, version: i64, leased: &Arena<Leased>) -> Version {
+        let Leased { lease, size } = self.lease_and_size(leased);
+        Version { modified: self.revision(), created, version, size, lease }
     }
 
     fn revision(&self) -> Revision {
@@ -103,7 +129,7 @@ impl Item {
 
 impl History {
     /// The version of the put `older[i]`.
-    fn version(&self, i: usize, record: &Record) -> Version {
+    fn version(&self, i: usize, record: &Record, leased: &Arena<Leased>) -> Version {
         let next = self.ended.partition_point(|e| (e.tombstone as usize) < i);
         let (created, version) = match self.ended.get(next) {
             Some(e) => (e.created, e.version - (e.tombstone as i64 - i as i64 - 1)),
@@ -112,12 +138,20 @@ impl History {
                 (record.created, record.version - later - i64::from(record.is_alive()))
             }
         };
-        self.older[i].version(created, version)
+        self.older[i].version(created, version, leased)
     }
 
-    fn drop_first(&mut self, n: usize, dropped: &mut Vec<(Revision, bool)>) {
+    fn drop_first(
+        &mut self,
+        n: usize,
+        leased: &mut Arena<Leased>,
+        dropped: &mut Vec<(Revision, bool)>,
+    ) {
         for item in self.older.drain(..n) {
-            self.bytes -= u64::from(item.size);
+            self.bytes -= item.size(leased);
+            if item.sub & LEASED != 0 {
+                leased.remove(item.size_or_slot);
+            }
             dropped.push((item.revision(), item.is_tombstone()));
         }
         self.older.shrink_to(self.older.len() * 2);
@@ -134,23 +168,24 @@ impl Record {
     /// The record of a key's first version, and the result of that put.
     pub fn first(
         revision: Revision,
-        has_lease: bool,
+        lease: i64,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
+        overflow: &mut Overflow,
     ) -> (Self, Put) {
         let new = NewVersion { created: revision.main, version: 1 };
         let (size, hash) = measure(&new);
-        let latest = Item::put(revision, has_lease, size);
+        let latest = Item::put(revision, lease, size, &mut overflow.leased);
         let record =
             Self { created: new.created, version: new.version, latest, history: NONE, hash };
         (record, Put { created: new.created, version: new.version, previous: None })
     }
 
     /// Creates a key's record from its oldest change in the backend.
-    pub fn restored(change: &Restored) -> Self {
-        let Restored { revision, tombstone, created, version, size, hash, has_lease } = *change;
+    pub fn restored(change: &Restored, overflow: &mut Overflow) -> Self {
+        let Restored { revision, tombstone, created, version, size, hash, lease } = *change;
         let (created, version, latest) = match tombstone {
             true => (0, 0, Item::tombstone(revision, size)),
-            false => (created, version, Item::put(revision, has_lease, size)),
+            false => (created, version, Item::put(revision, lease, size, &mut overflow.leased)),
         };
         Self { created, version, latest, history: NONE, hash }
     }
@@ -166,25 +201,26 @@ impl Record {
     }
 
     /// The latest version, if it is alive.
-    pub fn alive(&self) -> Option<Version> {
-        self.is_alive().then(|| self.latest.version(self.created, self.version))
+    #[inline]
+    pub fn alive(&self, overflow: &Overflow) -> Option<Version> {
+        self.is_alive().then(|| self.latest.version(self.created, self.version, &overflow.leased))
     }
 
     /// The space used by the latest version, if it is alive.
-    pub fn live(&self) -> Usage {
+    pub fn live(&self, overflow: &Overflow) -> Usage {
         let is_alive = u64::from(self.is_alive());
-        let live_bytes = is_alive * u64::from(self.latest.size);
+        let live_bytes = is_alive * self.latest.size(&overflow.leased);
         Usage { keys: is_alive, live_bytes, ..Usage::default() }
     }
 
     /// The space used by the latest change.
-    pub fn latest(&self) -> Usage {
-        Usage { versions: 1, bytes: self.latest.size.into(), ..self.live() }
+    pub fn latest(&self, overflow: &Overflow) -> Usage {
+        Usage { versions: 1, bytes: self.latest.size(&overflow.leased), ..self.live(overflow) }
     }
 
     /// The space used by all changes of the key.
     pub fn usage(&self, overflow: &Overflow) -> Usage {
-        let mut usage = self.latest();
+        let mut usage = self.latest(overflow);
         if let Some(history) = self.history(overflow) {
             usage.versions += history.older.len() as u64;
             usage.bytes += history.bytes;
@@ -195,13 +231,13 @@ impl Record {
     /// The version at a main revision.
     #[inline]
     pub fn at(&self, at: i64, overflow: &Overflow) -> Option<Version> {
-        if self.latest.main <= at { self.alive() } else { self.older_at(at, overflow) }
+        if self.latest.main <= at { self.alive(overflow) } else { self.older_at(at, overflow) }
     }
 
     fn older_at(&self, at: i64, overflow: &Overflow) -> Option<Version> {
         let history = self.history(overflow)?;
         let i = history.older.partition_point(|item| item.main <= at).checked_sub(1)?;
-        (!history.older[i].is_tombstone()).then(|| history.version(i, self))
+        (!history.older[i].is_tombstone()).then(|| history.version(i, self, &overflow.leased))
     }
 
     fn history<'a>(&self, overflow: &'a Overflow) -> Option<&'a History> {
@@ -225,18 +261,18 @@ impl Record {
         let len = history.older.len();
         grow(&mut history.older, 1, len);
         history.older.push(self.latest);
-        history.bytes += u64::from(self.latest.size);
+        history.bytes += self.latest.size(&overflow.leased);
     }
 
     /// Writes the next version.
     pub fn put(
         &mut self,
         revision: Revision,
-        has_lease: bool,
+        lease: i64,
         measure: impl FnOnce(&NewVersion) -> (u32, u32),
         overflow: &mut Overflow,
     ) -> Put {
-        let previous = self.alive();
+        let previous = self.alive(overflow);
         self.archive(revision, overflow);
         // After a damaged version whose create revision and version number are unknown, the key
         // counts as new.
@@ -247,7 +283,7 @@ impl Record {
         let NewVersion { created, version } = new;
         (self.created, self.version) = (created, version);
         let (size, hash) = measure(&new);
-        (self.latest, self.hash) = (Item::put(revision, has_lease, size), hash);
+        (self.latest, self.hash) = (Item::put(revision, lease, size, &mut overflow.leased), hash);
         Put { created, version, previous }
     }
 
@@ -258,7 +294,7 @@ impl Record {
         size: u32,
         overflow: &mut Overflow,
     ) -> Option<Version> {
-        let previous = self.alive()?;
+        let previous = self.alive(overflow)?;
         self.archive(revision, overflow);
         (self.latest, self.hash) = (Item::tombstone(revision, size), 0);
         Some(previous)
@@ -270,7 +306,7 @@ impl Record {
             self.delete(change.revision, change.size, overflow);
         } else {
             let was_unknown = self.is_alive() && (self.created, self.version) == (0, 0);
-            self.put(change.revision, change.has_lease, |_| (change.size, change.hash), overflow);
+            self.put(change.revision, change.lease, |_| (change.size, change.hash), overflow);
             if was_unknown {
                 (self.created, self.version) = (change.created, change.version);
             }
@@ -297,7 +333,7 @@ impl Record {
                 n -= 1;
             }
             if n > 0 {
-                history.drop_first(n, dropped);
+                history.drop_first(n, &mut overflow.leased, dropped);
             }
             if history.older.is_empty() {
                 overflow.histories.remove(self.history);

@@ -32,9 +32,9 @@ impl Rng {
     }
 }
 
-/// Whether the random put at this revision has a lease.
-fn has_lease(at: Revision) -> bool {
-    (at.main + at.sub) % 3 == 0
+/// The lease of the random put at this revision. Half of the puts have none.
+fn lease_of(at: Revision) -> i64 {
+    [0, at.main, 0, i64::MIN + at.sub][(at.main + at.sub) as usize % 4]
 }
 
 /// Revisions that a compaction dropped, and whether they were tombstones.
@@ -114,9 +114,9 @@ impl Pair {
             } else {
                 let size = self.rng.roll(1000) as u32;
                 let measure = |new: &NewVersion| size + new.version as u32;
-                let has_lease = has_lease(at);
-                let put = self.index.put(&key, at, has_lease, |new| (measure(new), 0));
-                assert_eq!(put, self.model.put(&key, at, has_lease, measure));
+                let lease = lease_of(at);
+                let put = self.index.put(&key, at, lease, |new| (measure(new), 0));
+                assert_eq!(put, self.model.put(&key, at, lease, measure));
                 let size = size + put.version as u32;
                 self.stored(&key, at, false, put.created, put.version, size);
             }
@@ -125,16 +125,9 @@ impl Pair {
     }
 
     fn stored(&mut self, key: &[u8], at: Revision, dead: bool, new: i64, version: i64, size: u32) {
-        let has_lease = !dead && has_lease(at);
-        let restored = Restored {
-            revision: at,
-            tombstone: dead,
-            created: new,
-            version,
-            size,
-            hash: 0,
-            has_lease,
-        };
+        let lease = if dead { 0 } else { lease_of(at) };
+        let restored =
+            Restored { revision: at, tombstone: dead, created: new, version, size, hash: 0, lease };
         self.backend.push((key.to_vec(), restored));
     }
 
@@ -323,7 +316,7 @@ fn a_deep_tree_grows_and_shrinks() {
     let mut rng = Rng(5);
     for n in 0..60_000 {
         main += 1;
-        index.put(key(n).as_bytes(), Revision::new(main, 0), false, |_| (1, 0));
+        index.put(key(n).as_bytes(), Revision::new(main, 0), 0, |_| (1, 0));
     }
     index.check();
     let mut left: Vec<u64> = (0..60_000).collect();
@@ -390,7 +383,7 @@ fn a_compaction_finds_out_whether_a_key_was_alive() {
         compaction.finds_alive()
     };
     for main in 2..200 {
-        index.put(&key(main), Revision::new(main, 0), false, |_| (1, 0));
+        index.put(&key(main), Revision::new(main, 0), 0, |_| (1, 0));
     }
     assert!(!finds(&mut index, 1), "all came later");
     for main in 2..200 {
@@ -404,12 +397,12 @@ fn a_compaction_finds_out_whether_a_key_was_alive() {
 #[test]
 fn the_last_change_of_a_transaction_counts() {
     let mut index = Index::new();
-    index.put(b"k", Revision::new(2, 0), false, |_| (10, 0));
+    index.put(b"k", Revision::new(2, 0), 0, |_| (10, 0));
     index.delete(b"k", Revision::new(5, 0));
-    index.put(b"k", Revision::new(5, 1), false, |_| (11, 0));
-    index.put(b"k", Revision::new(5, 2), false, |_| (12, 0));
+    index.put(b"k", Revision::new(5, 1), 0, |_| (11, 0));
+    index.put(b"k", Revision::new(5, 2), 0, |_| (12, 0));
     let modified = Revision::new(5, 2);
-    let expected = Version { modified, created: 5, version: 2, size: 12, has_lease: false };
+    let expected = Version { modified, created: 5, version: 2, size: 12, lease: 0 };
     assert_eq!(index.get(b"k", 5), Some(expected));
     assert_eq!(index.get(b"k", 4).map(|v| (v.created, v.size)), Some((2, 10)));
     assert_eq!(index.get(b"k", 1), None);
@@ -423,7 +416,7 @@ fn the_last_change_of_a_transaction_counts() {
 fn no_more_changes_of_a_key_are_listed_than_are_wanted() {
     let mut index = Index::new();
     for main in 2..100 {
-        index.put(b"k", Revision::new(main, 0), false, |_| (1, 0));
+        index.put(b"k", Revision::new(main, 0), 0, |_| (1, 0));
         index.delete(b"k", Revision::new(main, 1));
     }
     let listed = |from, max| -> Vec<_> {
@@ -438,7 +431,7 @@ fn no_more_changes_of_a_key_are_listed_than_are_wanted() {
 #[test]
 fn a_tombstone_stays_at_exactly_the_compacted_revision() {
     let mut index = Index::new();
-    index.put(b"k", Revision::new(2, 0), false, |_| (1, 0));
+    index.put(b"k", Revision::new(2, 0), 0, |_| (1, 0));
     index.delete(b"k", Revision::new(3, 0));
     let mut dropped = Vec::new();
     assert!(index.compact_step(&mut Compaction::new(3), 10, &mut dropped));
@@ -456,7 +449,7 @@ fn a_tombstone_stays_at_exactly_the_compacted_revision() {
 #[test]
 fn generations_restored_from_their_middle_go_on_counting() {
     let restored = |main, tombstone, version| Restored {
-        has_lease: false,
+        lease: 0,
         revision: Revision::new(main, 0),
         tombstone,
         created: 4,
@@ -473,9 +466,9 @@ fn generations_restored_from_their_middle_go_on_counting() {
     assert_eq!(at(&index, 9), Some((4, 5_000_000_000)));
     assert_eq!(at(&index, 12), Some((4, 5_000_000_001)));
     assert_eq!((index.live(), index.len(), index.get(b"dead", 8)), (1, 2, None));
-    let put = index.put(b"k", Revision::new(13, 0), false, |_| (1, 0));
+    let put = index.put(b"k", Revision::new(13, 0), 0, |_| (1, 0));
     assert_eq!((put.created, put.version), (4, 5_000_000_002));
-    let put = index.put(b"dead", Revision::new(14, 0), false, |_| (1, 0));
+    let put = index.put(b"dead", Revision::new(14, 0), 0, |_| (1, 0));
     assert_eq!((put.created, put.version, put.previous), (14, 1, None));
 }
 
@@ -492,7 +485,7 @@ fn sorts_long_equal_keys_without_deep_recursion() {
             version: main,
             size: 1,
             hash: 0,
-            has_lease: false,
+            lease: 0,
         };
         builder.push(&long[main as usize % 2..], change);
     }

@@ -234,7 +234,7 @@ impl Tree {
         overflow: &Overflow,
     ) -> bool {
         self.len += 1;
-        self.update_usage(path, Usage::default(), record.latest());
+        self.update_usage(path, Usage::default(), record.latest(overflow));
         let leaf = &mut self.leaves[id];
         debug_assert_eq!(leaf.keys.len(), leaf.records.len());
         leaf.keys.insert(i, key);

@@ -13,8 +13,9 @@ pub struct Version {
     pub version: i64,
     /// Length of the encoded `mvccpb.KeyValue`.
     pub size: u32,
-    /// Whether the version has a lease, or may have one because it is damaged. Only the stored `KeyValue` has the ID.
-    pub has_lease: bool,
+    /// The lease ID, or 0. It is also 0 if the row was damaged when the index was built, so check the store's
+    /// `unknown` first.
+    pub lease: i64,
 }
 
 /// The create revision and version number that are needed to encode a new version.
@@ -61,8 +62,8 @@ pub struct Restored {
     pub size: u32,
     /// The version's hash for the state digest; 0 for a delete.
     pub hash: u32,
-    /// See [`Version::has_lease`].
-    pub has_lease: bool,
+    /// See [`Version::lease`].
+    pub lease: i64,
 }
 
 /// The greatest lengths that an index has seen. They do not fall when keys are deleted.

@@ -123,7 +123,7 @@ impl Index {
     ) -> Walked {
         self.pass(&Span { start: b"", end: End::Never }, after, budget, |leaf, i, record| {
             if let Some(version) = record.at(at, &self.overflow) {
-                let hash = (record.alive() == Some(version)).then_some(record.hash);
+                let hash = (record.alive(&self.overflow) == Some(version)).then_some(record.hash);
                 visit(&leaf.keys.key(i), version.modified, hash);
             }
             ControlFlow::Continue(())

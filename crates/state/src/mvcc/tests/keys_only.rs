@@ -1,8 +1,7 @@
-//! Keys-only responses: they have the leases, and read only the versions that have a lease.
+//! Keys-only responses: they have the leases, and read no row.
 
 use etch_api::pb::etcdserverpb::{RequestOp, TxnRequest, request_op};
 
-use super::super::Searched;
 use super::*;
 use crate::txn::Estimate;
 
@@ -54,46 +53,28 @@ fn i22209_each_revision_has_its_own_leases_also_after_a_restart() {
 }
 
 #[test]
-fn a_version_is_read_only_if_it_has_a_lease_and_is_in_the_response() {
+fn no_row_is_read_for_leased_keys() {
     let mut world = World::new();
     write(&mut world, |_| 7);
-    write(&mut world, |number| i64::from(number == 1));
-    world.disk.evict();
-    let newest = RangeRequest { sort_target: 3, sort_order: 2, limit: 1500, ..names() };
-    let first = RangeRequest { limit: 1, ..names() };
-    for request in [newest, first, RangeRequest { key: bytes("0002"), ..names() }] {
-        assert!(leases(world.store.range(&request).unwrap()).iter().all(|lease| *lease == 0));
-    }
-    let leased = RangeRequest { revision: 1 + KEYS, ..names() };
-    let estimate = Estimate::of_range(&world.store, &leased, |_| false);
-    assert_eq!(world.disk.fetched_bytes(), 0);
-    assert!(estimate.response >= world.store.range(&leased).unwrap().encoded_len() as u64);
-}
-
-#[test]
-fn leases_are_read_in_short_steps_that_announce_their_reads_of_the_disk() {
-    let mut world = World::new();
     write(&mut world, |number| number);
     world.disk.evict();
-    let range = request_op::Request::RequestRange(names());
-    let txn =
-        TxnRequest { success: vec![RequestOp { request: Some(range) }], ..Default::default() };
-    assert!(world.store.read_txn(&txn, Paging::Refuse).is_err_and(|error| error.would_block()));
-    let mut searched = world.store.search(&names()).unwrap();
-    let (mut fetched, mut steps) = (0, 0);
-    let reply = loop {
-        assert_eq!(world.disk.fetched_bytes(), fetched);
-        let search = match searched {
-            Searched::Found(reply) => break reply,
-            Searched::More(search) => search,
-        };
-        let is_cold = search.is_cold();
-        searched = search.resume(&world.store).unwrap();
-        steps += 1;
-        if is_cold {
-            fetched = world.disk.fetched_bytes();
-        }
-    };
-    assert!(fetched > 0 && steps > KEYS / 50);
-    assert_eq!(leases(reply), (0..KEYS).collect::<Vec<_>>());
+    let newest = RangeRequest { sort_target: 3, sort_order: 2, limit: 1500, ..names() };
+    let earlier = RangeRequest { revision: 1 + KEYS, limit: 3, ..names() };
+    for (request, expected) in [
+        (names(), (0..KEYS).collect()),
+        (newest, (KEYS - 1500..KEYS).rev().collect()),
+        (earlier, vec![7; 3]),
+    ] {
+        let reply = world.store.range(&request).unwrap();
+        let estimate = Estimate::of_range(&world.store, &request, |_| false);
+        assert!(estimate.response + 5 >= reply.encoded_len() as u64);
+        assert_eq!(leases(reply), expected);
+        let op = RequestOp { request: Some(request_op::Request::RequestRange(request)) };
+        let txn = TxnRequest { success: vec![op], ..TxnRequest::default() };
+        world.store.read_txn(&txn, Paging::Wait).unwrap();
+    }
+    let mut chunks = world.store.range_stream(&names(), 2000);
+    let chunks = std::iter::from_fn(|| chunks.next_chunk(Paging::Wait).unwrap());
+    assert!(chunks.flat_map(|chunk| leases(chunk.reply)).eq(0..KEYS));
+    assert_eq!(world.disk.fetched_bytes(), 0);
 }

@@ -21,7 +21,7 @@ fn key(number: u64) -> Bytes {
 
 fn create(index: &mut Index, main: i64, numbers: impl Iterator<Item = u64>) {
     for (number, sub) in numbers.zip(0..) {
-        index.put(&key(number), Revision::new(main, sub), false, |_| (1, 0));
+        index.put(&key(number), Revision::new(main, sub), 0, |_| (1, 0));
     }
 }
 
