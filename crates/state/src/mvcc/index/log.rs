@@ -81,6 +81,8 @@ impl Log {
         }
         let mut sum = 0;
         for (chunk, first) in self.chunks_after(main) {
+            #[cfg(test)]
+            crate::work::note_visits(chunk.entries.len() - first);
             let mut start = first.checked_sub(1).map_or(0, |i| chunk.entries[i].end as usize);
             for entry in &chunk.entries[first..] {
                 let key = &chunk.text[start..entry.end as usize];

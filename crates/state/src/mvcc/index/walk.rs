@@ -45,20 +45,8 @@ impl Index {
     /// The number of live keys of a range at a main revision. The inner nodes have it for the latest revision, and the
     /// log corrects it for a recent one. Otherwise, or if it is cheaper, the range is walked.
     pub fn count(&self, range: &KeyRange, at: i64) -> u64 {
-        let span = Span::of(range);
-        if matches!(span.end, End::Single) {
-            return self.get(span.start, at).is_some().into();
-        }
-        let now = self.live_in(&span);
-        if at >= self.last {
-            return now;
-        }
-        let cheap = FEW_LOG_ENTRIES.max(now * LOG_ENTRIES_PER_KEY);
-        let short = self.log.entries_after(at).is_some_and(|entries| entries as u64 <= cheap);
-        if short && let Some(is_created) = self.log.net_created_after(at, &span) {
-            return less(now, is_created);
-        }
-        self.count_step(range, None, at, usize::MAX).keys
+        self.count_quick(range, at)
+            .unwrap_or_else(|| self.count_step(range, None, at, usize::MAX).keys)
     }
 
     /// One step of the walk that counts a range, from the key `from` if there is one. The step can exceed `budget` by
@@ -83,15 +71,22 @@ impl Index {
         self.tree.count_at((span.start, end), at, budget, &self.overflow)
     }
 
-    /// Like [`count`](Self::count), but returns `None` if the range would have to be walked. The
+    /// Like [`count`](Self::count), but returns `None` if the range should be walked. The
     /// caller may then use [`count_step`](Self::count_step).
     pub fn count_quick(&self, range: &KeyRange, at: i64) -> Option<u64> {
         let span = Span::of(range);
         if matches!(span.end, End::Single) {
             return Some(self.get(span.start, at).is_some().into());
         }
-        let is_created = if at >= self.last { 0 } else { self.log.net_created_after(at, &span)? };
-        Some(less(self.live_in(&span), is_created))
+        let now = self.live_in(&span);
+        if at >= self.last {
+            return Some(now);
+        }
+        // The log has the keys of all ranges, so it can be much longer than this range.
+        if self.log.entries_after(at)? as u64 > FEW_LOG_ENTRIES.max(now * LOG_ENTRIES_PER_KEY) {
+            return None;
+        }
+        Some(less(now, self.log.net_created_after(at, &span)?))
     }
 
     /// Calls `name` with each put, at or before revision `at`, that etcd's hashes count as kept by a compaction at

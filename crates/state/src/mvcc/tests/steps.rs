@@ -86,3 +86,16 @@ fn old_keys_are_counted_in_steps() {
         assert_eq!((steps, response.count), (expected, 2500));
     }
 }
+
+#[test]
+fn an_old_page_or_count_does_not_visit_the_changes_of_other_ranges() {
+    let mut world = World::new();
+    fill(&mut world, 0..100, b"first");
+    fill(&mut world, 10_000..30_000, b"later");
+    let range = RangeRequest { key: bytes("k"), range_end: bytes("k001"), revision: 101, ..all() };
+    let page = RangeRequest { limit: 10, ..range.clone() };
+    for request in [page, RangeRequest { count_only: true, ..range }] {
+        let count = || assert_eq!(world.store.range(&request).unwrap().count, 100);
+        assert_eq!(crate::work::visits_of(count), 100, "{request:?}");
+    }
+}

@@ -105,5 +105,7 @@ impl Walk<'_> {
             &leaf.records[start.map_or(0, position)..end.map_or(leaf.records.len(), position)];
         self.keys += records.iter().filter_map(|r| r.at(self.at, self.overflow)).count() as u64;
         self.cost += records.len();
+        #[cfg(test)]
+        crate::work::note_visits(records.len());
     }
 }
