@@ -467,12 +467,15 @@ impl StreamState {
             if self.requested_at.is_some_and(|requested_at| revision < requested_at) {
                 return true;
             }
-            worst = self
-                .ids
-                .values()
-                .map(|&at| self.readiness(at, revision))
-                .max()
-                .unwrap_or(Readiness::Future);
+            // Each poll comes here until all watchers have caught up, and must not visit them all.
+            let mut is_behind = self.is_behind();
+            mutant!(ProgressBeforeEvents, is_behind = false);
+            worst = if is_behind {
+                Readiness::Behind
+            } else {
+                let all = self.ids.values().map(|&at| self.readiness(at, revision));
+                all.max().unwrap_or(Readiness::Future)
+            };
         }
         match worst {
             Readiness::Ready => {
@@ -487,6 +490,8 @@ impl StreamState {
 
     /// Whether a watcher is ready for a progress notification at this revision.
     fn readiness(&self, at: u32, revision: i64) -> Readiness {
+        #[cfg(test)]
+        crate::work::note_visits(1);
         let watcher = self.watcher(at);
         mutant!(ProgressBeforeEvents, return Readiness::Ready);
         if watcher.synced.is_none() {

@@ -249,6 +249,24 @@ fn i15220_progress_never_passes_what_the_hub_has_not_handed_over() {
 }
 
 #[test]
+fn a_pending_progress_request_visits_each_watcher_once() {
+    const WATCHERS: usize = 1000;
+    let mut b = Bench::new(StreamConfig::default());
+    b.put("a");
+    b.stream.request_progress();
+    let visits = crate::work::visits_of(|| {
+        for _ in 0..WATCHERS {
+            let request = WatchCreateRequest { start_revision: 1, ..watch("a", "") };
+            b.stream.create(&request, Ok(()), &b.world);
+            b.stream.poll_with(&b.world, 1 << 20, false, &mut Vec::new()).unwrap();
+        }
+        let all = b.poll();
+        assert_eq!((all.len(), all[WATCHERS].watch_id), (WATCHERS + 1, -1));
+    });
+    assert_eq!(visits, WATCHERS);
+}
+
+#[test]
 fn periodic_progress_is_left_out_after_events() {
     let config = StreamConfig { progress_interval_ms: 100, ..StreamConfig::default() };
     let mut b = Bench::new(config);
