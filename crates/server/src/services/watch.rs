@@ -1,6 +1,8 @@
 //! `etcdserverpb.Watch`: one stream with many watchers. The stream's task handles requests, sends
 //! what the stream's state has ready, and sleeps until there is more.
 
+mod requests;
+
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::pin::pin;
@@ -23,6 +25,7 @@ use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};
 use futures_util::FutureExt as _;
 use tokio::sync::Notify;
 
+use self::requests::Requests;
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
@@ -78,7 +81,7 @@ pub(super) fn stream_config(net: &NetThreadState, token: u64) -> StreamConfig {
 pub async fn watch(
     net: Rc<NetThreadState>,
     call: &StreamCall,
-    mut messages: MessageStream,
+    messages: MessageStream,
     sender: StreamSender,
 ) -> Status {
     if net.shared.memory.is_near() {
@@ -97,7 +100,7 @@ pub async fn watch(
     // it.
     let mut state = Box::new(StreamState::new(hub, net.doorbell(), token, now, config));
     state.defer_beyond(EAGER_BYTES_MAX);
-    match run(&net, call, &registration, state, &mut messages, &sender).await {
+    match run(&net, call, &registration, state, &mut Requests::new(messages), &sender).await {
         Ok(()) => Status::OK,
         Err(status) => status,
     }
@@ -108,7 +111,7 @@ async fn run(
     call: &StreamCall,
     registration: &Registration,
     mut state: Box<StreamState>,
-    messages: &mut MessageStream,
+    requests: &mut Requests,
     sender: &StreamSender,
 ) -> Result<(), Status> {
     let mut out = Vec::new();
@@ -159,7 +162,7 @@ async fn run(
             // Handle a request if one is ready, or else yield to the thread's other tasks.
             tokio::select! {
                 biased;
-                message = messages.next(), if reads => {
+                message = requests.next(), if reads => {
                     open = handle(net, call, &mut authorization, &mut state, message?)?;
                 }
                 () = tokio::task::yield_now() => {}
@@ -169,7 +172,7 @@ async fn run(
         let tick_ms = state.next_tick().map(|at| at.saturating_sub(net.member.clock.now_ms()));
         let timeout_ms = if is_dismissed { Some(DISMISSED_POLL_INTERVAL_MS) } else { tick_ms };
         tokio::select! {
-            message = messages.next(), if reads => {
+            message = requests.next(), if reads => {
                 open = handle(net, call, &mut authorization, &mut state, message?)?;
             }
             () = registration.notify.notified() => {}
