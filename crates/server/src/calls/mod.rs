@@ -15,9 +15,9 @@ mod slow;
 pub mod stream;
 mod text;
 pub mod unary;
+pub mod wakers;
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::io;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -45,6 +45,7 @@ use self::reads::RangeScan;
 use self::renewals::RenewalBatcher;
 use self::searches::Searches;
 use self::unary::{Call, Waiter};
+use self::wakers::{StreamWaker, StreamWakers};
 use crate::auth::jwt::VerifiedTokens;
 use crate::shared::Shared;
 use crate::usage::budgets;
@@ -98,8 +99,7 @@ pub struct NetThreadState {
     free: RefCell<Vec<usize>>,
     buffer: RefCell<MessageBuf>,
     doorbell: Arc<Doorbell>,
-    streams: RefCell<HashMap<u64, Rc<Notify>>>,
-    next_token: Cell<u64>,
+    streams: StreamWakers,
     /// The counters of this thread's connections.
     pub rpc: Arc<Stats>,
     /// Cached permissions, refreshed when they change.
@@ -189,8 +189,7 @@ impl NetThreadState {
             free: RefCell::default(),
             buffer: RefCell::new(MessageBuf::with_capacity(RESPONSE_BUFFER_BYTES)),
             doorbell,
-            streams: RefCell::default(),
-            next_token: Cell::new(0),
+            streams: StreamWakers::default(),
             rpc,
             permissions: RefCell::default(),
             budgets: RefCell::default(),
@@ -323,7 +322,7 @@ impl NetThreadState {
 
     /// The task that gives turns to the watch streams that read history.
     pub async fn catch_up_task(&self) {
-        self.catch_ups.run(|token| self.wake_stream(token)).await;
+        self.catch_ups.run(|token| self.streams.wake(token)).await;
     }
 
     /// The task that forwards lease renewals to the leader.
@@ -343,14 +342,17 @@ impl NetThreadState {
     }
 
     /// The task that checks for a leader once per election timeout. After a change of permissions or a
-    /// compaction, it also wakes the watch streams, so that quiet watchers learn of either.
+    /// compaction, it also wakes the watch streams that are concerned.
     pub async fn leader_check_task(&self) {
         let current = || (self.member.auth.generation(), self.member.store.compact_revision());
         let mut seen = current();
         loop {
             tokio::time::sleep(Duration::from_millis(self.member.election_ms)).await;
-            if std::mem::replace(&mut seen, current()) != seen {
-                self.streams.borrow().values().for_each(|stream| stream.notify_one());
+            let (generation, compacted) = std::mem::replace(&mut seen, current());
+            if generation != seen.0 {
+                self.streams.wake_all();
+            } else if compacted != seen.1 {
+                self.streams.wake_after_compaction();
             }
             let leaderless_checks =
                 if self.member.view.leader() == 0 { self.leaderless_checks.get() + 1 } else { 0 };
@@ -362,18 +364,14 @@ impl NetThreadState {
     }
 
     /// Registers a watch stream. Returns the token by which the watch hub names the stream when it has events, and the
-    /// `Notify` that wakes the stream.
-    pub fn add_stream(&self) -> (u64, Rc<Notify>) {
-        let token = self.next_token.get();
-        self.next_token.set(token + 1);
-        let notify = Rc::new(Notify::new());
-        self.streams.borrow_mut().insert(token, Rc::clone(&notify));
-        (token, notify)
+    /// stream's waker.
+    pub fn add_stream(&self) -> (u64, Rc<StreamWaker>) {
+        self.streams.add()
     }
 
     /// Unregisters a watch stream.
     pub fn remove_stream(&self, token: u64) {
-        self.streams.borrow_mut().remove(&token);
+        self.streams.remove(token);
         self.catch_ups.leave(token);
     }
 
@@ -393,13 +391,7 @@ impl NetThreadState {
     /// Wakes one batch of the watch streams that have something to read. Returns whether more streams are ready.
     pub fn wake_streams(&self, tokens: &mut Vec<u64>) -> bool {
         let has_more = self.doorbell.take_ready(tokens);
-        tokens.drain(..).for_each(|token| self.wake_stream(token));
+        tokens.drain(..).for_each(|token| self.streams.wake(token));
         has_more
-    }
-
-    fn wake_stream(&self, token: u64) {
-        if let Some(stream) = self.streams.borrow().get(&token) {
-            stream.notify_one();
-        }
     }
 }

@@ -415,7 +415,7 @@ impl<'c> LocalWatch<'c> {
             let timeout_ms =
                 self.state.next_tick().map(|at| at.saturating_sub(member.clock.now_ms()));
             tokio::select! {
-                () = self.registration.notify.notified() => {}
+                () = self.registration.waker.woken() => {}
                 () = sleep(timeout_ms) => {}
             }
         }

@@ -23,12 +23,12 @@ use etch_rpc::{CallInfo, Code, MessageStream, Payload, Status, StreamSender, pro
 use etch_state::auth::{View, Who};
 use etch_state::watch::{CachedOnly, OutMessage, StreamConfig, StreamState};
 use futures_util::FutureExt as _;
-use tokio::sync::Notify;
 
 use self::requests::Requests;
 use crate::calls::lazy::LazyAnswer;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
+use crate::calls::wakers::StreamWaker;
 use crate::calls::{NetThreadState, claim, internal};
 use crate::traces::operation;
 use crate::usage::budgets::{Permit, PermitKind};
@@ -51,13 +51,13 @@ const NO_EVENTS: [i32; 2] = [FilterType::Noput as i32, FilterType::Nodelete as i
 pub(super) struct Registration {
     pub(super) net: Rc<NetThreadState>,
     pub(super) token: u64,
-    pub(super) notify: Rc<Notify>,
+    pub(super) waker: Rc<StreamWaker>,
 }
 
 impl Registration {
     pub(super) fn new(net: Rc<NetThreadState>) -> Self {
-        let (token, notify) = net.add_stream();
-        Self { net, token, notify }
+        let (token, waker) = net.add_stream();
+        Self { net, token, waker }
     }
 }
 
@@ -132,6 +132,7 @@ async fn run(
         state.tick(net.member.clock.now_ms());
         let is_dismissed = stop.has_reached(Stage::Dismissed);
         notify_quiet_watchers(net, call, &mut state, is_dismissed);
+        registration.waker.wants_progress.set(state.next_tick().is_some());
         state.set_has_unsent(sender.has_unsent());
         let polled;
         if is_cold {
@@ -175,7 +176,7 @@ async fn run(
             message = requests.next(), if reads => {
                 open = handle(net, call, &mut authorization, &mut state, message?)?;
             }
-            () = registration.notify.notified() => {}
+            () = registration.waker.woken() => {}
             () = &mut dismissed, if !is_dismissed => {}
             () = &mut turn, if authorization.has_guards => {
                 out.push(OutMessage { watch_id: proxy_notice::TURN, ..OutMessage::default() });
