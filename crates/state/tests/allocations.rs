@@ -3,8 +3,21 @@
 #[path = "../../../tests/fuzz/src/memory.rs"]
 mod memory;
 
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etch_api::internal::{RequestKind, encode_entry};
+use etch_api::pb::etcdserverpb::request_op::Request;
+use etch_api::pb::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use etch_disk::backend::{Bolt, Options};
+use etch_disk::fs::MemDisk;
 use etch_state::mvcc::Revision;
 use etch_state::mvcc::index::{Compaction, Index};
+use etch_state::{State, StateConfig};
+use prost::Message as _;
 
 #[global_allocator]
 static MEMORY: memory::Counting = memory::Counting;
@@ -38,8 +51,41 @@ fn a_lease_takes_at_most_32_bytes_for_each_uncompacted_version() {
     assert!((1..=32).contains(&added), "{added} bytes");
 }
 
+fn then(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
+/// Applies a transaction, and returns the length of its response.
+fn apply(state: &mut State, request: &TxnRequest) -> usize {
+    let entry = encode_entry(1, RequestKind::Txn, &request.encode_to_vec());
+    let mut done = Vec::new();
+    state.apply([(state.index() + 1, 1, &entry)].into_iter(), &mut done);
+    done[0].result.as_ref().expect("the transaction is valid").body.len()
+}
+
+fn the_response_of_a_transaction_is_allocated_once() {
+    const BYTES: usize = 10_000_000;
+    let file = Bolt::open(Arc::new(MemDisk::new()), Path::new("/db"), Options::default());
+    let mut state = State::open(file.expect("a file"), &StateConfig::default()).expect("a state");
+    let put = |key: u8| {
+        let (key, value) = (vec![key].into(), vec![0; BYTES / 100].into());
+        Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
+    };
+    apply(&mut state, &then((1..=100).map(put)));
+    let all = || Bytes::from("\0");
+    let range = RangeRequest { key: all(), range_end: all(), ..RangeRequest::default() };
+    let delete = DeleteRangeRequest { key: all(), range_end: all(), prev_kv: true };
+    for op in [Request::RequestRange(range), Request::RequestDeleteRange(delete)] {
+        let request = (0..10).fold(then([op]), |inner, _| then([Request::RequestTxn(inner)]));
+        let peak = peak_of(|| assert!(apply(&mut state, &request) > BYTES));
+        assert!(peak < BYTES * 11 / 10, "{peak} bytes");
+    }
+}
+
 /// The checks run in one test, because the allocator counts the bytes of all threads.
 #[test]
 fn allocations_are_bounded() {
     a_lease_takes_at_most_32_bytes_for_each_uncompacted_version();
+    the_response_of_a_transaction_is_allocated_once();
 }

@@ -221,7 +221,7 @@ impl View for WriteBatch<'_> {
     }
     fn encode(&self, items: &[Item], out: &mut BytesMut) -> io::Result<()> {
         for item in items {
-            let kv = self.value(item.revision)?;
+            let kv = item.read(self)?;
             field_head(kv.len(), out);
             out.extend_from_slice(&kv);
         }

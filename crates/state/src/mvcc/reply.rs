@@ -11,6 +11,7 @@ use etch_api::wire;
 use etch_disk::backend::{AT_ONCE, Paging};
 
 use super::Event;
+use super::read::View;
 use super::select::Item;
 use super::store::Store;
 use super::tree::{Tree, corrupt};
@@ -20,6 +21,13 @@ const MORE: u32 = 3;
 const COUNT: u32 = 4;
 
 impl Item {
+    /// Reads the stored `KeyValue`, and checks its length.
+    pub(crate) fn read(&self, view: &impl View) -> io::Result<Bytes> {
+        let kv = view.value(self.revision)?;
+        self.check(&kv).inspect_err(|error| view.store().report(error))?;
+        Ok(kv)
+    }
+
     /// Fails if the stored `KeyValue` has another length than the index recorded, from which the response length was
     /// computed.
     fn check(&self, kv: &[u8]) -> io::Result<()> {

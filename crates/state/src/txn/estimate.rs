@@ -143,12 +143,7 @@ impl<'s> Estimator<'s> {
                     ..Estimate::default()
                 }
             }
-            Some(Request::RequestDeleteRange(delete)) => {
-                // In a transaction, a delete's previous values are copied once more, to follow the
-                // header of the operation's response.
-                let delete = self.delete(delete);
-                Estimate { lists: delete.lists + delete.response, ..delete }
-            }
+            Some(Request::RequestDeleteRange(delete)) => self.delete(delete),
             Some(Request::RequestTxn(txn)) => self.txn(txn, puts),
             Some(Request::RequestPut(_)) | None => Estimate::default(),
         }

@@ -2,17 +2,14 @@
 
 use std::io;
 
-use bytes::{BufMut, BytesMut};
+use etch_api::Error;
 use etch_api::pb::etcdserverpb::TxnRequest;
 use etch_api::pb::etcdserverpb::request_op::Request;
-use etch_api::{Error, wire};
 use etch_mutant::mutant;
 
 use super::compare::{Choice, choose};
-use super::{
-    Reply, check_put_state, delete, needs_previous, no_response, put_response, range_response,
-    write,
-};
+use super::response::{Response, TxnResponse};
+use super::{Reply, check_put_state, delete, finish, needs_previous, read_range, write};
 use crate::mvcc::{LeaseHook, ReadError, Reading, Store, View, WriteBatch};
 
 /// Applies a transaction. Everything that can refuse it comes before its first write.
@@ -39,11 +36,8 @@ fn commit(
     choice: &Choice<'_>,
 ) -> Result<Reply, Error> {
     batch.txn_begin();
-    // Enough for the response of a typical transaction with a single put.
-    let mut body = BytesMut::with_capacity(32);
-    let responded = run(batch, leases, choice, &mut body);
-    let revision = batch.txn_end();
-    responded.map(|()| Reply { revision, body: body.freeze() }).map_err(no_response)
+    let response = run(batch, leases, choice);
+    finish(batch, response)
 }
 
 /// Runs a read-only transaction at one revision.
@@ -57,17 +51,15 @@ pub(super) fn read(
         let choice = choose(view, request)?;
         ranges = choice.compared;
         check_ranges(view, &choice)?;
-        let mut body = BytesMut::new();
-        wire::field_varint(2, u64::from(choice.succeeded), &mut body);
+        let mut ops = Vec::with_capacity(choice.ops.len());
         for op in choice.ops {
             if let Some(Request::RequestRange(request)) = &op.request {
                 ranges += 1;
-                let mut response = header(view.revision());
-                range_response(view, request, &mut response)?;
-                put_op(1, &response, &mut body);
+                ops.push(Some((view.revision(), read_range(view, request)?)));
             }
         }
-        Ok(Reply { revision: view.revision(), body: body.freeze() })
+        let body = Response::Txn(TxnResponse::new(choice.succeeded, ops)).encode(view)?;
+        Ok(Reply { revision: view.revision(), body })
     });
     if !reply.as_ref().is_err_and(ReadError::would_block) {
         store.stats().ranges.add(ranges);
@@ -119,65 +111,40 @@ fn check(
     Ok(())
 }
 
-/// Runs the chosen operations, and appends the response without its header. All of them run, also after an error.
+/// Runs the chosen operations. All of them run, also after an error.
 fn run(
     batch: &mut WriteBatch<'_>,
     leases: &mut dyn LeaseHook,
     choice: &Choice<'_>,
-    out: &mut BytesMut,
-) -> io::Result<()> {
+) -> io::Result<Response> {
+    let mut ops = Vec::with_capacity(choice.ops.len());
     let mut responded = Ok(());
-    wire::field_varint(2, u64::from(choice.succeeded), out);
     let mut nested = choice.nested.iter();
     for op in choice.ops {
-        match &op.request {
-            Some(Request::RequestRange(request)) => {
+        let Some(request) = &op.request else {
+            ops.push(None);
+            continue;
+        };
+        let response = match request {
+            Request::RequestRange(request) => {
                 batch.count_ranges(1);
-                let mut response = header(batch.read_revision());
-                responded = responded.and(range_response(batch, request, &mut response));
-                put_op(1, &response, out);
+                read_range(batch, request)
             }
-            Some(Request::RequestPut(request)) => {
+            Request::RequestPut(request) => {
                 // An earlier delete may have removed the key whose value or lease this put keeps. The transaction
                 // cannot fail any more, so the put keeps nothing.
                 batch.count_ranges(needs_previous(request).into());
-                let previous = write(batch, leases, request);
-                let mut response = header(batch.read_revision());
-                responded = responded
-                    .and(previous.map(|kv| put_response(request, kv.as_ref(), &mut response)));
-                put_op(2, &response, out);
+                write(batch, leases, request)
             }
-            Some(Request::RequestDeleteRange(request)) => {
-                let mut deleted = BytesMut::new();
-                responded = responded.and(delete(batch, leases, request, &mut deleted));
-                let mut response = header(batch.read_revision());
-                response.put_slice(&deleted);
-                put_op(3, &response, out);
+            Request::RequestDeleteRange(request) => delete(batch, leases, request),
+            Request::RequestTxn(_) => {
+                run(batch, leases, nested.next().expect("each nested one has its choice"))
             }
-            Some(Request::RequestTxn(_)) => {
-                let choice = nested.next().expect("each nested one has its choice");
-                // A nested transaction's response has an empty header.
-                let mut response = BytesMut::new();
-                wire::field_head(1, 0, &mut response);
-                responded = responded.and(run(batch, leases, choice, &mut response));
-                put_op(4, &response, out);
-            }
-            None => wire::field_head(3, 0, out),
-        }
+        };
+        // A nested transaction's response has an empty header.
+        let is_nested = matches!(request, Request::RequestTxn(_));
+        let revision = if is_nested { 0 } else { batch.read_revision() };
+        responded = responded.and(response.map(|response| ops.push(Some((revision, response)))));
     }
-    responded
-}
-
-/// The header of an operation's response: a revision, and nothing else.
-fn header(revision: i64) -> BytesMut {
-    let mut out = BytesMut::with_capacity(32);
-    wire::field_head(1, wire::field_varint_len(3, revision as u64), &mut out);
-    wire::field_varint(3, revision as u64, &mut out);
-    out
-}
-
-/// Appends an operation's response, of the kind `tag`, to those of its transaction.
-fn put_op(tag: u32, response: &[u8], out: &mut BytesMut) {
-    wire::field_head(3, wire::field_bytes_len(tag, response.len()), out);
-    wire::field_bytes(tag, response, out);
+    responded.map(|()| Response::Txn(TxnResponse::new(choice.succeeded, ops)))
 }

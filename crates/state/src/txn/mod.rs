@@ -13,15 +13,16 @@ mod compare;
 mod estimate;
 mod execute;
 mod inputs;
+mod response;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use etch_api::Error;
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use etch_api::range::KeyRange;
-use etch_api::{Error, wire};
 use etch_mutant::mutant;
 
 use crate::mvcc::{
@@ -36,6 +37,7 @@ pub use check::{
 pub(crate) use compare::reads_value;
 pub use estimate::{CHANGE_BYTES, Estimate, reads_several, stops_at_limit};
 pub use inputs::Inputs;
+use response::Response;
 
 /// The stack size of threads that handle requests. It must suffice for the most deeply nested transaction that etcd may
 /// have written to the log.
@@ -61,12 +63,8 @@ pub fn put(
 ) -> Result<Reply, Error> {
     batch.txn_begin();
     check_put_state(batch, leases, request)?;
-    let previous = write(batch, leases, request);
-    let revision = batch.txn_end();
-    let previous = previous.map_err(no_response)?;
-    let mut body = BytesMut::new();
-    put_response(request, previous.as_ref(), &mut body);
-    Ok(Reply { revision, body: body.freeze() })
+    let response = write(batch, leases, request);
+    finish(batch, response)
 }
 
 /// Applies a delete.
@@ -76,24 +74,25 @@ pub fn delete_range(
     request: &DeleteRangeRequest,
 ) -> Result<Reply, Error> {
     batch.txn_begin();
-    let mut body = BytesMut::new();
-    let responded = delete(batch, leases, request, &mut body);
-    let revision = batch.txn_end();
-    responded.map(|()| Reply { revision, body: body.freeze() }).map_err(no_response)
+    let response = delete(batch, leases, request);
+    finish(batch, response)
 }
 
-/// The error for a request that is applied, and whose response cannot be read. Clients know that it may have had effect.
-fn no_response(_: io::Error) -> Error {
-    Error::Timeout
+/// Ends the open transaction, and encodes its response. If the response cannot be read, the request is applied all the
+/// same, and the error tells clients that it may have had effect.
+fn finish(batch: &mut WriteBatch<'_>, response: io::Result<Response>) -> Result<Reply, Error> {
+    let revision = batch.txn_end();
+    let body = response.and_then(|response| response.encode(batch)).map_err(|_| Error::Timeout)?;
+    Ok(Reply { revision, body })
 }
 
 /// Applies a range that came through the log.
 pub fn range(batch: &mut WriteBatch<'_>, request: &RangeRequest) -> Result<Reply, Error> {
-    batch.stats().ranges.add(1);
+    batch.txn_begin();
+    batch.count_ranges(1);
     resolve(batch, request.revision)?;
-    let mut body = BytesMut::new();
-    range_response(batch, request, &mut body).map_err(no_response)?;
-    Ok(Reply { revision: batch.revision(), body: body.freeze() })
+    let response = read_range(batch, request);
+    finish(batch, response)
 }
 
 /// Applies a transaction.
@@ -165,12 +164,12 @@ fn previous(batch: &WriteBatch<'_>, request: &PutRequest) -> Option<io::Result<B
     Some(batch.value(version.modified))
 }
 
-/// Writes a put, and returns the version that it replaces if the request needs that.
+/// Writes a put, also if its response cannot be read.
 fn write(
     batch: &mut WriteBatch<'_>,
     leases: &mut dyn LeaseHook,
     request: &PutRequest,
-) -> io::Result<Option<Bytes>> {
+) -> io::Result<Response> {
     let previous = previous(batch, request).transpose();
     // With `ignore_value` or `ignore_lease`, the check has already read the previous version.
     let old = match &previous {
@@ -179,49 +178,30 @@ fn write(
     };
     let value = if request.ignore_value { old.value } else { &request.value[..] };
     let lease = if request.ignore_lease { old.lease } else { request.lease };
-    mutant!(Canary, return previous);
+    mutant!(Canary, return Ok(Response::Put(previous?.filter(|_| request.prev_kv))));
     batch.put(leases, &request.key, value, lease);
-    previous
+    Ok(Response::Put(previous?.filter(|_| request.prev_kv)))
 }
 
-fn put_response(request: &PutRequest, previous: Option<&Bytes>, out: &mut BytesMut) {
-    if let (true, Some(kv)) = (request.prev_kv, previous) {
-        wire::field_bytes(2, kv, out);
-    }
-}
-
-/// Deletes, and appends the response without its header.
+/// Deletes a range, also if its response cannot be read.
 fn delete(
     batch: &mut WriteBatch<'_>,
     leases: &mut dyn LeaseHook,
     request: &DeleteRangeRequest,
-    out: &mut BytesMut,
-) -> io::Result<()> {
+) -> io::Result<Response> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     let previous = request.prev_kv.then(|| {
         batch.count_ranges(1);
         let all = RangeRequest::default();
-        select(batch, Query::new(&all, &range, batch.read_revision()))
+        select(batch, Query::new(&all, &range, batch.read_revision())).map(Box::new)
     });
     let deleted = batch.delete_range(leases, &range);
-    wire::field_varint(2, deleted, out);
-    if let Some(previous) = previous.transpose()? {
-        out.reserve(previous.kvs_len);
-        for item in previous.items.iter().flatten() {
-            wire::field_bytes(3, &batch.value(item.revision)?, out);
-        }
-    }
-    Ok(())
+    Ok(Response::Delete(deleted, previous.transpose()?))
 }
 
-/// Appends the response to a range without its header.
-fn range_response(view: &impl View, request: &RangeRequest, out: &mut BytesMut) -> io::Result<()> {
+/// Selects the versions for the response to a range.
+fn read_range(view: &impl View, request: &RangeRequest) -> io::Result<Response> {
     let at = if request.revision <= 0 { view.revision() } else { request.revision };
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
-    let selection = select(view, Query::new(request, &range, at))?;
-    out.reserve(selection.kvs_len + 16);
-    selection.encode_kvs(view, out)?;
-    wire::field_varint(3, u64::from(selection.more), out);
-    wire::field_varint(4, selection.count, out);
-    Ok(())
+    Ok(Response::Range(Box::new(select(view, Query::new(request, &range, at))?)))
 }
