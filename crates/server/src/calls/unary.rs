@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::LeaseGrantResponse;
 use etch_api::{Code, Error, Method, Status};
@@ -31,6 +31,8 @@ use crate::usage::{CallUsage, ClientIdentity, EndedRequest, RequestInfo};
 /// Only calls that took at least this long are checked for cancellation, because the check takes a
 /// lock.
 const CANCEL_CHECK_AFTER_MS: u64 = 100;
+/// A body of up to this size is copied behind its response header. A larger body is sent from its own buffer.
+const COPY_BYTES_MAX: usize = 64 << 10;
 
 /// A unary call that is not answered yet.
 pub struct Call {
@@ -357,6 +359,11 @@ impl NetThreadState {
 
     /// Encodes the header, then the body.
     fn encode(&self, method: Method, reply: &Reply) -> Payload {
+        if reply.body.len() > COPY_BYTES_MAX {
+            let mut header = BytesMut::new();
+            self.shared.header.encode(reply.revision, self.member.view.term(), &mut header, 1);
+            return Payload::pieces(vec![header.freeze(), reply.body.clone()]);
+        }
         let mut buffer = self.buffer.borrow_mut();
         self.shared.encode(reply, buffer.begin());
         let payload = buffer.end();
