@@ -12,11 +12,12 @@ use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, TxnRequest,
 };
 use etch_state::auth::{AuthInfo, View, Who};
+use etch_state::mvcc::Store;
 use etch_state::txn::{self, Estimate};
 
 use super::NetThreadState;
 use super::unary::Call;
-use crate::memory::Need;
+use crate::memory::{Memory, Need};
 
 /// A response above this size counts as a large range, whose concurrency the limits file can restrict.
 pub const LARGE_RESPONSE_BYTES: u64 = 1 << 20;
@@ -64,9 +65,11 @@ impl Form {
         }
     }
 
-    /// Whether a rough estimate is sufficient: it is small, or a small part of the free memory.
-    fn is_enough(self, net: &NetThreadState, estimate: &Estimate) -> bool {
-        is_small(estimate) || self.bytes(estimate) <= net.shared.memory.free() / 16
+    /// Whether a rough estimate is sufficient: it is small, or memory is not short.
+    fn is_enough(self, memory: &Memory, estimate: &Estimate) -> bool {
+        is_small(estimate)
+            || memory.limit() == 0
+            || self.bytes(estimate) <= memory.unreserved() / 16
     }
 }
 
@@ -97,7 +100,8 @@ pub fn of_range(net: &NetThreadState, call: &Call, request: &RangeRequest) -> Ne
         return Need::Nothing;
     }
     let form = Form::of(call, Form::Streamed);
-    form.need(&Estimate::of_range(&net.member.store, request, |rough| form.is_enough(net, rough)))
+    let is_enough = |rough: &Estimate| form.is_enough(&net.shared.memory, rough);
+    form.need(&Estimate::of_range(&net.member.store, request, is_enough))
 }
 
 /// Whether a range has many keys or a large response. Check permissions first.
@@ -111,8 +115,25 @@ pub fn of_txn(net: &NetThreadState, call: &Call, request: &TxnRequest) -> (Need,
     if net.frontend().check_txn(&call.claim, request).is_err() {
         return (Need::Nothing, false);
     }
-    let estimate = Estimate::of_txn(&net.member.store, request, is_small);
-    (Form::of(call, Form::Whole).need(&estimate), has_large_response(&estimate))
+    // A write takes its permit for a large response by the estimate, and a rough one could get a small write refused.
+    let takes_permit = net.shared.usage.budgets.are_set() && !txn::is_read_only(request);
+    let form = Form::of(call, Form::Whole);
+    let estimate = estimate_txn(&net.member.store, &net.shared.memory, form, takes_permit, request);
+    (form.need(&estimate), has_large_response(&estimate))
+}
+
+/// Estimates a transaction. A tight estimate searches the ranges of all branches, so it is made only if memory is
+/// short or the caller needs it.
+fn estimate_txn(
+    store: &Store,
+    memory: &Memory,
+    form: Form,
+    must_be_tight: bool,
+    request: &TxnRequest,
+) -> Estimate {
+    Estimate::of_txn(store, request, |rough| {
+        if must_be_tight { is_small(rough) } else { form.is_enough(memory, rough) }
+    })
 }
 
 /// Whether a write of this kind may need more memory than its own size, now or when its lease ends.
@@ -206,7 +227,8 @@ fn of_delete(net: &NetThreadState, call: &Call, request: &DeleteRangeRequest) ->
         return Need::Nothing;
     }
     let form = Form::of(call, Form::Whole);
-    form.need(&Estimate::of_delete(&net.member.store, request, |rough| form.is_enough(net, rough)))
+    let is_enough = |rough: &Estimate| form.is_enough(&net.shared.memory, rough);
+    form.need(&Estimate::of_delete(&net.member.store, request, is_enough))
 }
 
 /// Proposes a transaction that reads several keys, when its client's limits and the memory allow it.
@@ -258,4 +280,41 @@ pub fn reserve(
         }
         net.flush();
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use etch_api::internal::encode_entry;
+    use etch_api::pb::etcdserverpb::RequestOp;
+    use etch_disk::backend::{Bolt, Options};
+    use etch_disk::fs::MemDisk;
+    use etch_state::{State, StateConfig};
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn the_branches_of_a_transaction_are_searched_only_if_memory_is_short() {
+        let file = Bolt::open(Arc::new(MemDisk::new()), Path::new("/db"), Options::default());
+        let mut state = State::open(file.unwrap(), &StateConfig::default()).unwrap();
+        let value = vec![0; 2 << 20].into();
+        let put = PutRequest { key: "a".into(), value, ..PutRequest::default() };
+        let entry = encode_entry(1, RequestKind::Put, &put.encode_to_vec());
+        state.apply([(1, 1, &entry)].into_iter(), &mut Vec::new());
+        // Only a search finds that this filter leaves no key.
+        let range = RangeRequest { key: "a".into(), max_mod_revision: 1, ..Default::default() };
+        let failure = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
+        let request = TxnRequest { failure, ..TxnRequest::default() };
+        let searches = |memory: &Memory, must_be_tight| {
+            estimate_txn(state.store(), memory, Form::Whole, must_be_tight, &request).response == 0
+        };
+        let memory = Memory::new(1 << 40);
+        assert!(!searches(&memory, false));
+        assert!(searches(&memory, true));
+        let _others = memory.try_reserve(memory.free() - (1 << 20)).unwrap();
+        assert!(searches(&memory, false));
+    }
 }

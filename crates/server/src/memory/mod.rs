@@ -199,6 +199,11 @@ impl Memory {
         self.limit().saturating_sub(self.used())
     }
 
+    /// The free bytes that no request has reserved.
+    pub fn unreserved(&self) -> u64 {
+        self.free().saturating_sub(self.reserved.all.load(Ordering::Relaxed))
+    }
+
     /// Reserves memory for a request, if enough is free now.
     pub fn try_reserve(&self, need: impl Into<Need>) -> Option<Reservation> {
         let (bytes, is_urgent) = match need.into() {
