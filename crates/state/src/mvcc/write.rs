@@ -2,7 +2,7 @@
 //! here: the meaning of requests (`txn`), leases (a [`LeaseHook`] is told), when to commit.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ impl Writer {
             start: 0,
             operations: 0,
             read_work: Cell::new(0),
-            kept: Vec::new(),
+            kept: BTreeMap::new(),
             unreadable: None,
             must_be_exact: false,
         }
@@ -130,7 +130,7 @@ pub struct WriteBatch<'a> {
     /// The cost of the keys and values that were read.
     read_work: Cell<u64>,
     /// The versions that this entry's puts need for `ignore_value` or `ignore_lease`, read before its first write.
-    pub(crate) kept: Vec<(Revision, Bytes)>,
+    pub(crate) kept: BTreeMap<Revision, Bytes>,
     /// The read error that prevents applying the current entry. The entry has changed nothing.
     pub(crate) unreadable: Option<io::Error>,
     /// Whether an entry must stall if it needs the unknown metadata of a damaged version, which other voters have.
@@ -317,7 +317,7 @@ impl WriteBatch<'_> {
     /// Reads a version's encoded `KeyValue` from this batch, the recent changes in memory, or the
     /// B+tree.
     pub(crate) fn value(&self, revision: Revision) -> io::Result<Bytes> {
-        if let Some((_, value)) = self.kept.iter().find(|(at, _)| *at == revision) {
+        if let Some(value) = self.kept.get(&revision) {
             return Ok(value.clone());
         }
         self.store.unknown.check(revision)?;

@@ -145,7 +145,7 @@ fn check_put_state(
     if keeps {
         let at = batch.get(&request.key, i64::MAX).ok_or(Error::KeyNotFound)?.modified;
         let value = batch.value(at).map_err(|error| batch.stall(error))?;
-        batch.kept.push((at, value));
+        batch.kept.insert(at, value);
     }
     if batch.must_be_exact
         && let Some(version) = batch.get(&request.key, i64::MAX)
