@@ -4,7 +4,7 @@
 //! Each change makes a new view. The maps are persistent, so the new view shares all unchanged users and roles with the
 //! previous view.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub enum Access {
 }
 
 /// The combined permissions of a user's roles.
-#[derive(Clone, Debug, Default)]
-struct Permissions {
+#[derive(Debug, Default)]
+pub(super) struct Permissions {
     read: Ranges,
     write: Ranges,
 }
@@ -46,7 +46,8 @@ struct Permissions {
 #[derive(Clone)]
 pub struct User {
     pub(super) row: authpb::User,
-    granted: Permissions,
+    /// Users with equal roles may share their permissions.
+    pub(super) granted: Arc<Permissions>,
     since: Since,
 }
 
@@ -167,10 +168,11 @@ impl View {
             view.replace_role(name(key, "role")?, Some(row));
         }
         let mut rows = snapshot.cursor(Bucket::AuthUsers)?;
+        let mut by_roles = BTreeMap::new();
         while let Some((key, value)) = rows.next()? {
             let row =
                 authpb::User::decode(value).map_err(|e| damaged(format!("a user's row: {e}")))?;
-            let granted = granted(&row.roles, &view.roles);
+            let granted = granted_once(&row.roles, &view.roles, &mut by_roles);
             let user = User { row, granted, since: Since::new(view.revision) };
             view.replace_user(name(key, "user")?, Some(user));
         }
@@ -223,7 +225,7 @@ impl View {
     /// An injected bug for mutation tests: keeps the old permissions instead of those in the file.
     pub(super) fn keep_permissions(&mut self, before: &View) {
         for (name, user) in &self.users.clone() {
-            let granted = before.user(name).map(|old| old.granted.clone()).unwrap_or_default();
+            let granted = before.user(name).map(|old| Arc::clone(&old.granted)).unwrap_or_default();
             self.replace_user(name, Some(User { granted, ..user.clone() }));
         }
     }
@@ -301,9 +303,10 @@ impl View {
         let role = String::from_utf8_lossy(&row.name).into_owned();
         batch.put(Bucket::AuthRoles, row.name.clone(), Bytes::from(row.encode_to_vec()));
         self.replace_role(&role, Some(row));
+        let mut by_roles = BTreeMap::new();
         for name in self.users_by_role.get(role.as_str()).into_iter().flatten() {
             let user = self.users.get_mut(name).expect("the users of a role exist");
-            user.granted = granted(&user.row.roles, &self.roles);
+            user.granted = granted_once(&user.row.roles, &self.roles, &mut by_roles);
         }
     }
 
@@ -424,7 +427,16 @@ fn role_hashes(name: &str, role: &authpb::Role) -> [u64; 2] {
     [hash_row(&[b"role", name.as_bytes()], &[]), sum(permissions)]
 }
 
-fn granted(names: &[String], roles: &ByName<authpb::Role>) -> Permissions {
+/// Like [`granted`], for many users in turn: equal lists of roles get the same permissions from `by_roles`.
+fn granted_once(
+    names: &[String],
+    roles: &ByName<authpb::Role>,
+    by_roles: &mut BTreeMap<Vec<String>, Arc<Permissions>>,
+) -> Arc<Permissions> {
+    Arc::clone(by_roles.entry(names.to_vec()).or_insert_with(|| granted(names, roles)))
+}
+
+fn granted(names: &[String], roles: &ByName<authpb::Role>) -> Arc<Permissions> {
     let permissions: Vec<&authpb::Permission> = names
         .iter()
         .filter_map(|name| roles.get(&**name))
@@ -436,5 +448,5 @@ fn granted(names: &[String], roles: &ByName<authpb::Role>) -> Permissions {
         };
         Ranges::merge(permissions.iter().filter(has).map(|p| (&p.key, &p.range_end)))
     };
-    Permissions { read: of(Type::Read), write: of(Type::Write) }
+    Arc::new(Permissions { read: of(Type::Read), write: of(Type::Write) })
 }

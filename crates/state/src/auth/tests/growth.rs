@@ -16,6 +16,23 @@ fn a_change_shares_the_other_users_and_roles_with_the_previous_view() {
     assert_eq!(roles.map(|(name, _)| &**name).collect::<Vec<_>>(), ["u7"]);
 }
 
+#[test]
+fn permissions_are_computed_once_for_users_with_equal_roles() {
+    let mut world = World::enabled();
+    for name in (0..100).map(|n| format!("u{n}")) {
+        change(&mut world, 0, name.clone(), String::new(), "");
+        change(&mut world, 3, String::new(), "shared".into(), "");
+        change(&mut world, 6, name, "shared".into(), "");
+    }
+    world.grant("shared", Type::Read, "a", "").unwrap();
+    for _ in 0..2 {
+        let view = world.state.auth().view();
+        assert_eq!(std::sync::Arc::strong_count(&view.users["u7"].granted), 100);
+        world.commit();
+        world.restart();
+    }
+}
+
 /// Applies one change, which may be refused.
 fn change(world: &mut World, kind: usize, name: String, role: String, key: &'static str) {
     let mut apply = |kind, body: Vec<u8>| {
