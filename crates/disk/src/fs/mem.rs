@@ -62,6 +62,7 @@ struct Inner {
     pending: Vec<Rename>,
     last_id: Id,
     calls: u64,
+    read_bytes: usize,
     fault: Option<Fault>,
     capacity: Option<u64>,
     cache: Arc<Cache>,
@@ -129,6 +130,11 @@ impl MemDisk {
     /// Returns the number of modifying calls and syncs so far. Reads are not counted.
     pub fn calls(&self) -> u64 {
         self.lock().calls
+    }
+
+    /// Returns the number of bytes that [`File::read_at`] has returned so far.
+    pub fn read_bytes(&self) -> usize {
+        self.lock().read_bytes
     }
 
     /// Sets or clears the injected fault.
@@ -434,7 +440,10 @@ impl MemFile {
 
 impl File for MemFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        Ok(self.disk.lock().image(self.id)?.read(buf, offset))
+        let mut inner = self.disk.lock();
+        let read = inner.image(self.id)?.read(buf, offset);
+        inner.read_bytes += read;
+        Ok(read)
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

@@ -122,9 +122,10 @@ pub(super) fn open(
         }
     }
     let mut replay = Replay::new(at, entries);
-    let end = scan((held.len(), held.iter().map(OpenSegment::share)), |at, kind, data| {
-        replay.take(at, kind, data)
-    })?;
+    let end =
+        scan(Extent::File, (held.len(), held.iter().map(OpenSegment::share)), |at, kind, data| {
+            replay.take(at, kind, data)
+        })?;
     let durable = replay.durable;
     let (recovered, tail_index) = replay.finish(end.torn.clone())?;
 
@@ -184,7 +185,7 @@ pub fn replay(
 ) -> Result<Recovered, WalError> {
     let names = select(disk, dir, at.index())?;
     let mut replay = Replay::new(at, entries);
-    let end = scan(files(disk, names), |at, kind, data| replay.take(at, kind, data))?;
+    let end = scan(Extent::File, files(disk, names), |at, kind, data| replay.take(at, kind, data))?;
     Ok(replay.finish(end.torn)?.0)
 }
 
@@ -195,14 +196,32 @@ pub fn records(
     disk: &dyn Disk,
     dir: &Path,
     index: u64,
-    mut visit: impl FnMut(Position, RecordKind, &[u8]),
+    visit: impl FnMut(Position, RecordKind, &[u8]),
 ) -> Result<Option<Torn>, WalError> {
-    let names = select_or_all(disk, dir, index)?;
-    let end = scan(files(disk, names), |at, kind, data| {
+    Ok(scan_from(Extent::File, disk, dir, index, visit)?.torn)
+}
+
+/// Like [`records`], but does not read the empty part of a segment to look for a torn tail.
+pub fn valid_records(
+    disk: &dyn Disk,
+    dir: &Path,
+    index: u64,
+    visit: impl FnMut(Position, RecordKind, &[u8]),
+) -> Result<(), WalError> {
+    scan_from(Extent::Records, disk, dir, index, visit).map(drop)
+}
+
+fn scan_from(
+    extent: Extent,
+    disk: &dyn Disk,
+    dir: &Path,
+    index: u64,
+    mut visit: impl FnMut(Position, RecordKind, &[u8]),
+) -> Result<End, WalError> {
+    scan(extent, files(disk, select_or_all(disk, dir, index)?), |at, kind, data| {
         visit(Position { seq: at.name.seq, offset: at.offset }, kind, data);
         Ok(())
-    })?;
-    Ok(end.torn)
+    })
 }
 
 /// Returns the WAL's snapshot records up to the commit index, sorted by index. The WAL can be
@@ -232,7 +251,7 @@ pub fn valid_snapshots_from(
 /// none. Earlier segments are not read.
 pub fn last_hard_state(disk: &dyn Disk, dir: &Path) -> Result<HardState, WalError> {
     let mut state = HardState::default();
-    scan(files(disk, select(disk, dir, u64::MAX)?), |at, kind, data| {
+    scan(Extent::Records, files(disk, select(disk, dir, u64::MAX)?), |at, kind, data| {
         if kind == RecordKind::State {
             state = at.good(record::state(data))?;
         }
@@ -269,7 +288,7 @@ pub fn is_abandoned(
     let mut is_from_leader = false;
     let mut has_entry = false;
     let index = snapshot.index();
-    scan(files(disk, all_segments(disk, dir)?), |at, kind, data| {
+    scan(Extent::Records, files(disk, all_segments(disk, dir)?), |at, kind, data| {
         match kind {
             RecordKind::State => commit = at.good(record::state(data))?.commit(),
             RecordKind::Snapshot if at.good(record::snapshot(data))?.index() == index => {
@@ -306,7 +325,7 @@ fn scan_notes(
     let is_passed = |note: &walpb::Snapshot, seq: u64| {
         begins.iter().any(|(later, index)| *later > seq && *index <= note.index())
     };
-    scan(files(disk, names), |at, kind, data| {
+    scan(Extent::Records, files(disk, names), |at, kind, data| {
         match kind {
             RecordKind::Snapshot => {
                 let note = at.good(record::snapshot(data))?;
@@ -398,8 +417,18 @@ impl Location<'_> {
     }
 }
 
+/// How far a scan reads a segment. Both choices find the same records and the same corruption.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    /// To the end of the records. The scan may miss the part of a torn write that lies after a hole.
+    Records,
+    /// To the end of the file, which has up to 64 MB of zeros.
+    File,
+}
+
 /// Goes through all records of all segments, and finds the end.
 fn scan(
+    extent: Extent,
     (count, segments): (usize, impl Iterator<Item = Result<OpenSegment, WalError>>),
     mut visit: impl FnMut(&Location<'_>, RecordKind, &[u8]) -> Result<(), WalError>,
 ) -> Result<End, WalError> {
@@ -426,7 +455,12 @@ fn scan(
             visit(&here, kind, data)?;
             (running, at) = (Some(crc), next);
         }
-        let (ending, written) = window.end(at, running, last).map_err(unreadable)?;
+        let (ending, written) =
+            if extent == Extent::Records && window.is_empty_at(at).map_err(unreadable)? {
+                (Ending::Clean, at)
+            } else {
+                window.end(at, running, last).map_err(unreadable)?
+            };
         let offset = at as u64;
         let bytes = (written - at) as u64;
         let what = match ending {

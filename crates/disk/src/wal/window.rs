@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::read::{Step, step, written_end};
+use super::read::{Step, is_zero, step, written_end};
 use super::record::{self, FRAME, SECTOR};
 use crate::fs::File;
 
@@ -76,6 +76,14 @@ impl<'f> Window<'f> {
             Step::Corrupt(what) => Ending::Corrupt(what),
         };
         Ok((ending, written))
+    }
+
+    /// Returns whether a frame header of zeros is at `at`, with no record directly behind that header. The records
+    /// then end cleanly, whatever the rest of the file has.
+    pub fn is_empty_at(&mut self, at: usize) -> io::Result<bool> {
+        self.cover(at, 2 * FRAME)?;
+        let rest = self.bytes.get(at - self.start..).unwrap_or_default();
+        Ok(is_zero(&rest[..rest.len().min(2 * FRAME)]))
     }
 
     /// Returns the offset just past the last nonzero byte, or `at` if there are only zeros from

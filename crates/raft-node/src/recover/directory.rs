@@ -37,7 +37,7 @@ impl Recovery {
             // Records are visited only after their checksum is verified, so a later error does not
             // matter. The checksum does not cover the type: a damaged record may pass for metadata,
             // but not at the start of a segment.
-            let _ = wal::records(disk, &self.wal_dir, index, |_, kind, data| {
+            let _ = wal::valid_records(disk, &self.wal_dir, index, |_, kind, data| {
                 if kind == RecordKind::Metadata && found.is_none() {
                     found = Metadata::decode(data).ok();
                 }

@@ -27,24 +27,27 @@ impl Recovery {
         let mut changes = BTreeMap::new();
         let applied = found.last;
         let mut has_start = found.applied > 0;
-        let read = wal::records(disk, &self.wal_dir, found.applied, |_, kind, data| match kind {
-            // The checksum does not cover the type: a damaged record may pass for metadata, but not
-            // at the start of a segment.
-            RecordKind::Metadata if ids.is_none() => ids = Metadata::decode(data).ok(),
-            RecordKind::State => commit = HardState::decode(data).map_or(commit, |s| s.commit()),
-            RecordKind::Entry => {
-                let Ok(entry) = Entry::decode(data) else { return };
-                let index = entry.index();
-                has_start |= index == 1;
-                changes.retain(|earlier, _| *earlier < index);
-                found.last = applied;
-                if index > found.applied {
-                    found.last = (entry.term(), index);
-                    changes.extend(conf_change(&entry).map(|change| (index, change)));
+        let read =
+            wal::valid_records(disk, &self.wal_dir, found.applied, |_, kind, data| match kind {
+                // The checksum does not cover the type: a damaged record may pass for metadata, but not
+                // at the start of a segment.
+                RecordKind::Metadata if ids.is_none() => ids = Metadata::decode(data).ok(),
+                RecordKind::State => {
+                    commit = HardState::decode(data).map_or(commit, |s| s.commit())
                 }
-            }
-            _ => {}
-        });
+                RecordKind::Entry => {
+                    let Ok(entry) = Entry::decode(data) else { return };
+                    let index = entry.index();
+                    has_start |= index == 1;
+                    changes.retain(|earlier, _| *earlier < index);
+                    found.last = applied;
+                    if index > found.applied {
+                        found.last = (entry.term(), index);
+                        changes.extend(conf_change(&entry).map(|change| (index, change)));
+                    }
+                }
+                _ => {}
+            });
         let ids = ids.map(|ids| Identity { member: ids.node_id(), cluster: ids.cluster_id() });
         Identity { member: found.id, cluster: found.cluster } =
             ids.or_else(|| self.identity(disk))?;

@@ -277,3 +277,26 @@ fn a_number_of_more_than_ten_bytes_is_refused() {
     assert_eq!(with_term_of(10), Some(HardState::of(u64::MAX, 2, 3)));
     assert_eq!(with_term_of(11), None);
 }
+
+#[test]
+fn only_opening_reads_the_empty_part_and_it_finds_data_after_a_hole() {
+    const SEGMENT: usize = 24 << 20;
+    let (disk, ends) = short_log(&[100]);
+    tail(&disk).set_len(SEGMENT as u64).unwrap();
+    let before = disk.read_bytes();
+    assert_eq!(last_hard_state(&disk, dir()).unwrap().commit(), 1);
+    assert_eq!(valid_snapshots(&disk, dir()).unwrap().len(), 1);
+    assert!(!is_abandoned(&disk, dir(), &ZERO).unwrap());
+    valid_records(&disk, dir(), 0, |_, _, _| {}).unwrap();
+    assert_eq!(open(&disk).unwrap().1.torn, None);
+    let read = disk.read_bytes() - before;
+    assert!((SEGMENT..SEGMENT * 5 / 4).contains(&read), "{read} bytes");
+
+    tail(&disk).write_at(b"late", 5 << 20).unwrap();
+    let torn = open(&disk).unwrap().1.torn.unwrap();
+    assert_eq!((torn.offset, torn.offset + torn.bytes), (ends[1], (5 << 20) + 4));
+
+    tail(&disk).write_at(&[0; 8], ends[0]).unwrap();
+    let error = valid_snapshots(&disk, dir()).unwrap_err().to_string();
+    assert!(error.contains("a frame header is gone"), "{error}");
+}
