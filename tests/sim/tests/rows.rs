@@ -319,11 +319,12 @@ impl HistorySource for Busy {
     fn history(
         &self,
         range: &KeyRange,
+        filter: etch_state::mvcc::EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
     ) -> Result<StoreHistory, HistoryError> {
-        HistorySource::history(self.store.as_ref(), range, from, to, budget)
+        HistorySource::history(self.store.as_ref(), range, filter, from, to, budget)
     }
 
     fn previous_kv(&self, event: &WatchEvent) -> io::Result<Option<Bytes>> {

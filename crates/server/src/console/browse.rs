@@ -10,7 +10,7 @@ use bytes::Bytes;
 use etch_api::{Code, KeyRange, Status};
 use etch_raft_node::requests::Claim;
 use etch_rpc::PlainBody;
-use etch_state::mvcc::{Budget, EventKind, Paging, ReadError, Revision, Store};
+use etch_state::mvcc::{Budget, EventFilter, Paging, ReadError, Revision, Store};
 use etch_values::{Decoded, View};
 use http_body_util::{BodyExt as _, Limited};
 use serde::de::Error as _;
@@ -150,11 +150,11 @@ fn find_deleted(store: &Store, range: &KeyRange, request: &Request) -> Result<Va
     let from = request.after.as_ref().and_then(|after| Revision::decode(&after.0));
     let from = from.map_or(first, |(from, _)| from.max(first));
     let last = store.revision();
-    let history = store.history(range, from.main, last, HISTORY_BUDGET, Paging::Wait)?;
+    let deletes = EventFilter { no_put: true, no_delete: false };
+    let history = store.history(range, deletes, from.main, last, HISTORY_BUDGET, Paging::Wait)?;
     let part = &request.part.0[..];
     let mut found = history.events.iter().filter(|event| {
-        event.kind == EventKind::Delete
-            && event.revision >= from
+        event.revision >= from
             && (part.is_empty() || event.key.windows(part.len()).any(|window| window == part))
             && store.versions(&event.key, last, 1) == [(event.revision.main, None)]
     });

@@ -27,6 +27,11 @@ pub enum EventKind {
 }
 
 impl EventKind {
+    /// The kind of a stored change.
+    pub(super) fn of(is_tombstone: bool) -> Self {
+        if is_tombstone { Self::Delete } else { Self::Put }
+    }
+
     /// The value of `mvccpb.Event.type` for this kind.
     fn number(self) -> u64 {
         match self {
@@ -42,6 +47,28 @@ impl EventKind {
         wire::field_head(EVENTS, body + rest, out);
         wire::field_varint(TYPE, self.number(), out);
         wire::field_head(KV, kv, out);
+    }
+}
+
+/// The kinds of events that a reader discards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EventFilter {
+    /// Whether puts are discarded.
+    pub no_put: bool,
+    /// Whether deletes are discarded.
+    pub no_delete: bool,
+}
+
+impl EventFilter {
+    /// The filter that lets all events through.
+    pub const ALL: Self = Self { no_put: false, no_delete: false };
+
+    /// Whether the filter lets events of this kind through.
+    pub fn passes(self, kind: EventKind) -> bool {
+        match kind {
+            EventKind::Put => !self.no_put,
+            EventKind::Delete => !self.no_delete,
+        }
     }
 }
 

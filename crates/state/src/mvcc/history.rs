@@ -3,6 +3,7 @@
 //! A read either lists the range's changes with the index, or scans the changes of all keys in
 //! revision order. The cost of a list does not depend on the writes to other keys, and a small range
 //! is always listed. For a large range, a short scan first shows which of the two ways is cheaper.
+//! A scan verifies every row that it passes, so a read without puts is listed whenever its budget allows.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -17,7 +18,7 @@ use super::read::ReadError;
 use super::store::{Found, Store};
 use super::tree::Tree;
 use super::value::KeyValue;
-use super::{Event, EventKind, Paging, Revision};
+use super::{Event, EventFilter, EventKind, Paging, Revision};
 
 /// A scanned row counts as one more change for each this many bytes, because its checksum is verified.
 const BYTES_PER_VISIT: usize = 1024;
@@ -66,13 +67,22 @@ struct Gather {
     visited: usize,
     /// The revision being gathered, and how many events there were before it.
     current: (i64, usize),
+    filter: EventFilter,
     budget: Budget,
     paging: Paging,
 }
 
 impl Gather {
-    fn new(budget: Budget, paging: Paging, from: i64) -> Self {
-        Self { events: Vec::new(), bytes: 0, visited: 0, current: (from, 0), budget, paging }
+    fn new(filter: EventFilter, budget: Budget, paging: Paging, from: i64) -> Self {
+        Self {
+            events: Vec::new(),
+            bytes: 0,
+            visited: 0,
+            current: (from, 0),
+            filter,
+            budget,
+            paging,
+        }
     }
 
     fn is_spent(&self) -> bool {
@@ -123,13 +133,15 @@ impl Gather {
 }
 
 impl Store {
-    /// Changes to keys of a range, from one main revision to another, both included, within a budget. Revisions
-    /// that are not published yet are not looked at. `Compacted` if `from` is below the compacted revision.
+    /// Changes to keys of a range that pass a filter, from one main revision to another, both included, within a
+    /// budget. Revisions that are not published yet are not looked at. `Compacted` if `from` is below the compacted
+    /// revision.
     ///
     /// A tombstone or version exactly at the compacted revision is still there.
     pub fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
@@ -137,7 +149,7 @@ impl Store {
     ) -> Result<History, ReadError> {
         let from = from.max(1);
         let to = to.min(self.revision());
-        let mut gather = Gather::new(budget, paging, from);
+        let mut gather = Gather::new(filter, budget, paging, from);
         let outcome = if from > to { Ok(from) } else { self.gather(range, from, to, &mut gather) };
         // Check this after reading, so that a concurrent compaction is not mistaken for a history
         // without events.
@@ -157,9 +169,12 @@ impl Store {
         to: i64,
         gather: &mut Gather,
     ) -> io::Result<i64> {
-        let budget = gather.budget;
+        let Gather { filter, budget, .. } = *gather;
+        if filter.no_put && filter.no_delete {
+            return Ok(to + 1);
+        }
         let (usage, is_large) = self.measure(range, budget);
-        if is_large {
+        if is_large && !filter.no_put {
             gather.budget.visited = budget.visited.div_ceil(SAMPLE_SHARE);
             from = self.scan_history(range, from, to, gather)?;
             gather.budget = budget;
@@ -172,7 +187,7 @@ impl Store {
         let changes = budget.events.min(budget.bytes / row_bytes).saturating_add(1);
         let visits = gather.visits_saved_by_list(changes).min(budget.visited);
         let cost_max = visits.saturating_mul(LIST_COST_PER_VISIT);
-        let list = || self.index().changes_in(range, from..=to, changes, cost_max);
+        let list = || self.index().changes_in(range, filter, from..=to, changes, cost_max);
         match (cost_max > 0).then(list).flatten() {
             Some(listed) => self.read_listed(listed, gather),
             None => self.scan_history(range, from, to, gather),
@@ -251,7 +266,7 @@ impl Store {
             if !gather.visit(main) {
                 return Ok(main);
             }
-            if range.contains(&event.key) {
+            if gather.filter.passes(event.kind) && range.contains(&event.key) {
                 gather.push(event.clone());
             }
         }
@@ -288,8 +303,9 @@ impl Store {
                         return ControlFlow::Break(());
                     }
                 };
+                let passes = gather.filter.passes(EventKind::of(tombstone));
                 // The row that a revision bump writes has no key, and is not an event.
-                if !kv.key.is_empty() && range.contains(kv.key) {
+                if passes && !kv.key.is_empty() && range.contains(kv.key) {
                     let key = Bytes::copy_from_slice(kv.key);
                     let previous = || self.index().get(kv.key, revision.main - 1);
                     gather.push(event_of(revision, tombstone, key, value, previous));

@@ -39,7 +39,7 @@ pub use browse::Matches;
 pub use compact::Step;
 pub use damage::{DAMAGED, read_status};
 pub use etch_disk::backend::Paging;
-pub use event::{Event, EventKind};
+pub use event::{Event, EventFilter, EventKind};
 pub use hash::HashKv;
 pub use history::{Budget, History};
 pub use index::{Group, Usage};

@@ -11,7 +11,9 @@ use etch_api::range::KeyRange;
 use prost::Message;
 
 use super::testing::{Rng, World};
-use super::{Budget, Event, EventKind, HashKv, Paging, RangeReply, ReadError, Revision, Step};
+use super::{
+    Budget, Event, EventFilter, EventKind, HashKv, Paging, RangeReply, ReadError, Revision, Step,
+};
 
 mod beside_writer;
 mod browse;
@@ -350,43 +352,6 @@ impl Run {
         assert_eq!(order(&got), order(&expected), "{request:?}");
     }
 
-    fn check_history(&mut self) {
-        let (key, end) = self.span();
-        let range = KeyRange::new(key, end);
-        let from = self.revision();
-        let budget = Budget {
-            events: 1 + self.rng.below(6) as usize,
-            bytes: 1 + self.rng.below(300) as usize,
-            visited: 1 + self.rng.below(50) as usize,
-        };
-        let mut next = from;
-        let mut events = Vec::new();
-        while next <= self.model.revision {
-            let piece =
-                self.world.store.history(&range, next, i64::MAX, budget, Paging::Wait).unwrap();
-            assert!(piece.next > next);
-            let mains: std::collections::BTreeSet<_> =
-                piece.events.iter().map(|event| event.revision.main).collect();
-            assert!(piece.events.len() <= budget.events || mains.len() == 1);
-            assert!(mains.iter().all(|main| (next..piece.next).contains(main)));
-            events.extend(piece.events);
-            next = piece.next;
-        }
-        let stored = self.model.stored();
-        let compacted = self.model.compacted;
-        // Until a compaction's deletes are committed, history still has versions that were
-        // overwritten within the transaction at the compacted revision.
-        events.retain(|event: &Arc<Event>| {
-            event.revision.main != compacted || stored.iter().any(|c| c.at == event.revision)
-        });
-        let expected: Vec<Change> = stored
-            .into_iter()
-            .filter(|change| change.at.main >= from && range.contains(&change.key))
-            .cloned()
-            .collect();
-        self.check_events(&events, &expected);
-    }
-
     fn check_hash(&mut self) {
         let to = self.revision();
         if self.world.store.hashes().iter().any(|hash| hash.hash_revision == to) {
@@ -573,13 +538,19 @@ fn i18089_a_delete_at_the_compacted_revision_stays() {
     world.compact_all(7);
     world.commit();
     world.reopen().unwrap();
-    let history =
-        world.store.history(&KeyRange::All, at, at, Budget::default(), Paging::Wait).unwrap();
+    let history = world
+        .store
+        .history(&KeyRange::All, EventFilter::ALL, at, at, Budget::default(), Paging::Wait)
+        .unwrap();
     assert_eq!((history.events.len(), history.next), (50, at + 1));
     let single = KeyRange::Single(bytes("k000007"));
-    let history = world.store.history(&single, at, at, Budget::default(), Paging::Wait).unwrap();
+    let history = world
+        .store
+        .history(&single, EventFilter::ALL, at, at, Budget::default(), Paging::Wait)
+        .unwrap();
     assert_eq!(history.events.len(), 1);
-    let early = world.store.history(&single, at - 1, at, Budget::default(), Paging::Wait);
+    let early =
+        world.store.history(&single, EventFilter::ALL, at - 1, at, Budget::default(), Paging::Wait);
     assert!(matches!(early, Err(ReadError::Request(Error::Compacted))));
 }
 

@@ -15,7 +15,7 @@ use super::message::OutMessage;
 use super::queue::lock;
 use super::stream::StreamState;
 use super::{HistoryError, HistorySource};
-use crate::mvcc::History;
+use crate::mvcc::{EventFilter, History};
 use crate::sync::Mutex;
 
 /// The costs that a read of history is charged against a poll's byte budget, in addition to its events: `READ_COST`
@@ -30,8 +30,16 @@ const LARGE_SCAN: usize = 8192;
 /// A cached read of history.
 struct Scan<H> {
     range: KeyRange,
+    filter: EventFilter,
     from: i64,
     history: H,
+}
+
+impl<H> Scan<H> {
+    /// Whether this read has the events that a read with these arguments would find, up to its own end.
+    fn serves(&self, range: &KeyRange, filter: EventFilter, from: i64) -> bool {
+        self.from <= from && self.filter == filter && self.range == *range
+    }
 }
 
 /// A cache of recent history reads, for watchers of one range that fall behind together. It is bounded by count and by
@@ -50,28 +58,33 @@ impl Scans {
         lock(&self.kept).clear();
     }
 
-    /// A cached read of this range that covers revision `from`.
-    fn find(&self, range: &KeyRange, from: i64) -> Option<Arc<History>> {
+    /// A cached read of this range and filter that covers revision `from`.
+    fn find(&self, range: &KeyRange, filter: EventFilter, from: i64) -> Option<Arc<History>> {
         let covers = |history: &Arc<History>| from < history.next;
         let kept = lock(&self.kept);
-        let kept = kept.iter().filter(|scan| scan.from <= from && scan.range == *range);
+        let kept = kept.iter().filter(|scan| scan.serves(range, filter, from));
         kept.map(|scan| &scan.history).find(|history| covers(history)).cloned().or_else(|| {
             let large = lock(&self.large);
-            let large = large.iter().filter(|scan| scan.from <= from && scan.range == *range);
+            let large = large.iter().filter(|scan| scan.serves(range, filter, from));
             large.filter_map(|scan| scan.history.upgrade()).find(covers)
         })
     }
 
-    fn keep(&self, range: &KeyRange, from: i64, history: &Arc<History>) {
+    fn keep(&self, range: &KeyRange, filter: EventFilter, from: i64, history: &Arc<History>) {
         let mut kept = lock(&self.kept);
         if history.events.len() > LARGE_SCAN {
             kept.retain(|scan| scan.history.events.len() <= LARGE_SCAN);
             let mut large = lock(&self.large);
             large.retain(|scan| scan.history.strong_count() > 0);
-            large.push(Scan { range: range.clone(), from, history: Arc::downgrade(history) });
+            large.push(Scan {
+                range: range.clone(),
+                filter,
+                from,
+                history: Arc::downgrade(history),
+            });
         }
         kept.truncate(KEPT_SCANS - 1);
-        kept.push_front(Scan { range: range.clone(), from, history: Arc::clone(history) });
+        kept.push_front(Scan { range: range.clone(), filter, from, history: Arc::clone(history) });
     }
 }
 
@@ -186,7 +199,7 @@ impl StreamState {
         if from > to {
             return Ok(None);
         }
-        let history = match self.history(&watcher.range, from, to, source) {
+        let history = match self.history(&watcher.range, watcher.shape.filter, from, to, source) {
             Ok(history) => history,
             Err(HistoryError::Compacted(revision)) => return Ok(Some(revision)),
             Err(HistoryError::Io(error)) => return Err(error),
@@ -215,16 +228,17 @@ impl StreamState {
     fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         source: &dyn HistorySource,
     ) -> Result<Arc<History>, HistoryError> {
         let scans = self.hub.scans();
-        if let Some(found) = scans.find(range, from) {
+        if let Some(found) = scans.find(range, filter, from) {
             return Ok(found);
         }
-        let history = Arc::new(source.history(range, from, to, self.config.history)?);
-        scans.keep(range, from, &history);
+        let history = Arc::new(source.history(range, filter, from, to, self.config.history)?);
+        scans.keep(range, filter, from, &history);
         Ok(history)
     }
 

@@ -47,7 +47,7 @@ use std::io;
 use bytes::Bytes;
 use etch_api::KeyRange;
 
-use crate::mvcc::{Budget, Event, History};
+use crate::mvcc::{Budget, Event, EventFilter, History};
 
 pub use deferred::{Deferred, EventReader};
 pub use hub::{Counters, Hub};
@@ -81,7 +81,7 @@ pub trait HistorySource {
     /// The revision of the last compaction. History starts *at* it.
     fn compact_revision(&self) -> i64;
 
-    /// The events in `range` from revision `from` to revision `to`, both included.
+    /// The events in `range` that pass `filter`, from revision `from` to revision `to`, both included.
     ///
     /// Stops between two revisions once the budget is used up, but never before it has covered one
     /// revision: its `next` is above `from`. `from` is at most `to`, and `to` at most [`revision`](Self::revision).
@@ -92,6 +92,7 @@ pub trait HistorySource {
     fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         budget: Budget,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etch_api::KeyRange;
 
 use super::{HistoryError, HistorySource};
-use crate::mvcc::{Budget, Event, History, Paging, ReadError, Store};
+use crate::mvcc::{Budget, Event, EventFilter, History, Paging, ReadError, Store};
 
 impl HistorySource for Store {
     fn revision(&self) -> i64 {
@@ -20,11 +20,12 @@ impl HistorySource for Store {
     fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
     ) -> Result<History, HistoryError> {
-        Store::history(self, range, from, to, budget, Paging::Wait)
+        Store::history(self, range, filter, from, to, budget, Paging::Wait)
             .map_err(|error| history_error(self, error))
     }
 
@@ -49,11 +50,12 @@ impl HistorySource for CachedOnly<'_> {
     fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
     ) -> Result<History, HistoryError> {
-        let history = self.0.history(range, from, to, budget, Paging::Refuse);
+        let history = self.0.history(range, filter, from, to, budget, Paging::Refuse);
         history.map_err(|error| history_error(self.0, error))
     }
 

@@ -15,7 +15,7 @@ use etch_mutant::mutant;
 use super::hub::Hub;
 use super::queue::{CHUNKS, Delivery, Doorbell, Gap, Queue, QueueBound};
 use super::{HistorySource, OutMessage};
-use crate::mvcc::{Budget, Event, EventKind};
+use crate::mvcc::{Budget, Event, EventFilter};
 
 /// The id in responses that mean no single watcher.
 pub(super) const NO_WATCHER: i64 = -1;
@@ -56,8 +56,7 @@ impl Default for StreamConfig {
 /// A watcher's filters and its `prev_kv` and `fragment` options. Watchers with the same shape share encoded events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
-    no_put: bool,
-    no_delete: bool,
+    pub(super) filter: EventFilter,
     pub(super) previous: bool,
     pub(super) fragment: bool,
 }
@@ -66,18 +65,17 @@ impl Shape {
     fn of(request: &WatchCreateRequest) -> Self {
         let filtered = |kind| request.filters.contains(&(kind as i32));
         Self {
-            no_put: filtered(FilterType::Noput),
-            no_delete: filtered(FilterType::Nodelete),
+            filter: EventFilter {
+                no_put: filtered(FilterType::Noput),
+                no_delete: filtered(FilterType::Nodelete),
+            },
             previous: request.prev_kv,
             fragment: request.fragment,
         }
     }
 
     pub(super) fn wants(self, event: &Event) -> bool {
-        match event.kind {
-            EventKind::Put => !self.no_put,
-            EventKind::Delete => !self.no_delete,
-        }
+        self.filter.passes(event.kind)
     }
 }
 

@@ -143,11 +143,12 @@ impl HistorySource for CountedHistory<'_> {
     fn history(
         &self,
         range: &KeyRange,
+        filter: mvcc::EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
     ) -> Result<History, HistoryError> {
-        let history = HistorySource::history(self.store, range, from, to, budget)?;
+        let history = HistorySource::history(self.store, range, filter, from, to, budget)?;
         self.rows.update(|rows| rows + history.visited.max(1) as u64);
         Ok(history)
     }

@@ -21,7 +21,7 @@ use prost::Message;
 
 use crate::members::{Member, key_of};
 use crate::mvcc::salvage::{self, Losses};
-use crate::mvcc::{Budget, Paging, ReadError, Revision};
+use crate::mvcc::{Budget, EventFilter, Paging, ReadError, Revision};
 use crate::raise::{FIXED_RAISE, LastRaise};
 use crate::{State, StateConfig};
 
@@ -147,7 +147,9 @@ fn a_scan_of_history_skips_only_the_damaged_values_that_it_does_not_need() {
     let puts = [put("a", "1"), put("z", "SPOILED"), put("b", "1"), put("a", "SPOILED")];
     let (_, state) = started_with(puts, 1);
     let range = KeyRange::new("a".into(), "c".into());
-    let history = |to| state.store().history(&range, 1, to, Budget::default(), Paging::Wait);
+    let history = |to| {
+        state.store().history(&range, EventFilter::ALL, 1, to, Budget::default(), Paging::Wait)
+    };
     let events = history(4).unwrap().events;
     assert_eq!(events.iter().map(|event| event.revision.main).collect::<Vec<_>>(), [2, 4]);
     assert!(matches!(history(5), Err(ReadError::Io(_))));

@@ -12,6 +12,7 @@ use super::arena::NONE;
 use super::range::{End, Span};
 use super::tree::Leaf;
 use super::{Change, Index, Version};
+use crate::mvcc::EventFilter;
 
 /// The cost of reaching a leaf.
 const LEAF_COST: usize = 4;
@@ -62,12 +63,13 @@ impl Oldest<'_> {
 }
 
 impl Index {
-    /// Returns the first `changes_max` changes to a range within a span of main revisions, plus the
-    /// rest of the last change's transaction. Returns `None` as soon as the cost is expected to
-    /// exceed `cost_max`.
+    /// Returns the first `changes_max` changes to a range that pass the filter, within a span of main
+    /// revisions, plus the rest of the last change's transaction. Returns `None` as soon as the cost
+    /// is expected to exceed `cost_max`.
     pub fn changes_in(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         revisions: RangeInclusive<i64>,
         changes_max: usize,
         cost_max: usize,
@@ -91,10 +93,16 @@ impl Index {
                 continue;
             }
             cost += positions.len();
-            for position in positions.filter(|i| leaf.records[*i].changed() >= from) {
+            for position in positions.filter(|i| leaf.records[*i].may_have_changes(from, filter)) {
                 cost += CHANGED_KEY_COST;
                 let add = |change| found.changes.push((change, leaf, position));
-                leaf.records[position].changes(from..=found.last, changes_max, &self.overflow, add);
+                leaf.records[position].changes(
+                    from..=found.last,
+                    filter,
+                    changes_max,
+                    &self.overflow,
+                    add,
+                );
                 // Trim the list to the oldest changes from time to time. This bounds its memory, and narrows the span
                 // of revisions to search for the remaining keys.
                 if found.changes.len() / 2 >= kept {

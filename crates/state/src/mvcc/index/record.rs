@@ -8,8 +8,8 @@ use super::arena::{Arena, NONE};
 use super::keys::grow;
 use super::types::{Change, NewVersion, Put, Restored, Version};
 use super::usage::Usage;
-use crate::mvcc::Revision;
 use crate::mvcc::revision::SUB_END;
+use crate::mvcc::{EventFilter, EventKind, Revision};
 
 /// The bit of a sub revision that marks a tombstone.
 const TOMBSTONE: u32 = 1 << 31;
@@ -118,6 +118,10 @@ impl Item {
         self.sub & TOMBSTONE != 0
     }
 
+    fn kind(&self) -> EventKind {
+        EventKind::of(self.is_tombstone())
+    }
+
     /// Whether a compaction at `at` keeps this change, given that it is the key's last change up to
     /// `at`. A tombstone is kept only at exactly `at`, so that a watcher starting there sees the
     /// delete.
@@ -196,6 +200,7 @@ impl Record {
     }
 
     /// The main revision of the latest change.
+    #[cfg(test)]
     pub fn changed(&self) -> i64 {
         self.latest.main
     }
@@ -360,28 +365,40 @@ impl Record {
         (!item.is_tombstone() && !reborn).then(|| item.revision())
     }
 
-    /// Visits the first `max` changes in a span of main revisions, plus the rest of the last one's transaction.
+    /// Whether the key may have a change at or after the main revision `from` that passes the filter. The history is not
+    /// read.
+    pub fn may_have_changes(&self, from: i64, filter: EventFilter) -> bool {
+        self.latest.main >= from && (self.history != NONE || filter.passes(self.latest.kind()))
+    }
+
+    /// Visits the first `max` changes in a span of main revisions that pass the filter, plus the rest of the last one's
+    /// transaction.
     pub fn changes(
         &self,
         span: RangeInclusive<i64>,
+        filter: EventFilter,
         max: usize,
         overflow: &Overflow,
         mut visit: impl FnMut(Change),
     ) {
-        let older = self.history(overflow).map_or(&[][..], |h| &h.older);
+        let history = self.history(overflow);
+        let (older, ended) = history.map_or((&[][..], &[][..]), |h| (&h.older[..], &h.ended[..]));
         let first = older.partition_point(|item| item.main < *span.start());
-        let mut previous = first.checked_sub(1).map(|i| &older[i]);
-        let mut count = 0;
-        for item in older[first..].iter().chain([&self.latest]) {
-            let begins = previous.is_none_or(|p| p.main < item.main);
-            if item.main > *span.end() || begins && count >= max {
+        // A key can have any number of puts between two tombstones, so go directly to the tombstones.
+        let (items, ended) = match filter.no_put {
+            true => (&[][..], &ended[ended.partition_point(|e| (e.tombstone as usize) < first)..]),
+            false => (&older[first..], &[][..]),
+        };
+        let tombstones = ended.iter().map(|e| &older[e.tombstone as usize]);
+        let items = items.iter().chain(tombstones).chain([&self.latest]);
+        let wanted = items.filter(|item| item.main >= *span.start() && filter.passes(item.kind()));
+        let mut previous = i64::MIN;
+        for (count, item) in wanted.enumerate() {
+            if item.main > *span.end() || item.main > previous && count >= max {
                 break;
             }
-            if item.main >= *span.start() {
-                count += 1;
-                visit(Change { revision: item.revision(), tombstone: item.is_tombstone() });
-            }
-            previous = Some(item);
+            previous = item.main;
+            visit(Change { revision: item.revision(), tombstone: item.is_tombstone() });
         }
     }
 

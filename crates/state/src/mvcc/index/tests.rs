@@ -10,8 +10,8 @@ use etch_api::range::KeyRange;
 
 use super::model;
 use super::{Builder, Compaction, Index, NewVersion, Restored, Usage, Version, Walked};
-use crate::mvcc::Revision;
 use crate::mvcc::value::tombstone_len;
+use crate::mvcc::{EventFilter, Revision};
 
 impl Index {
     fn check(&self) {
@@ -502,7 +502,7 @@ impl Index {
         max: usize,
     ) -> Vec<super::Change> {
         let range = KeyRange::Single(key.to_vec().into());
-        let found = self.changes_in(&range, span, max, usize::MAX).unwrap();
+        let found = self.changes_in(&range, EventFilter::ALL, span, max, usize::MAX).unwrap();
         found.changes.into_iter().map(|listed| listed.change).collect()
     }
 }

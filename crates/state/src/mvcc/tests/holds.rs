@@ -209,6 +209,12 @@ fn a_watcher_that_reads_compacted_history_gets_the_compacted_revision() {
     let mut world = World::new();
     churn(&mut world);
     fill(&mut world, 0..1, b"newest");
-    let history = CachedOnly(&world.store).history(&KeyRange::All, 2, 12, Budget::default());
+    let history = CachedOnly(&world.store).history(
+        &KeyRange::All,
+        EventFilter::ALL,
+        2,
+        12,
+        Budget::default(),
+    );
     assert!(matches!(history, Err(HistoryError::Compacted(11))));
 }

@@ -17,9 +17,9 @@ use etch_api::{Error, KeyRange};
 
 use super::queue::CHUNKS;
 use super::{Doorbell, HistoryError, HistorySource, Hub, StreamConfig, StreamState};
-use crate::mvcc::{Budget, Event, History};
-pub(crate) use world::Rng;
-use world::{Bell, World, decode};
+use crate::mvcc::{Budget, Event, EventFilter, History};
+pub(crate) use world::{Bell, Rng};
+use world::{World, decode};
 
 /// A test fixture with a hub, a mock store and one watch stream.
 struct Bench {
@@ -508,11 +508,12 @@ impl HistorySource for Racing {
     fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
     ) -> Result<History, HistoryError> {
-        self.world.borrow().history(range, from, to, budget)
+        self.world.borrow().history(range, filter, from, to, budget)
     }
 
     fn previous_kv(&self, event: &Event) -> io::Result<Option<Bytes>> {

@@ -21,13 +21,14 @@ impl HistorySource for Failing {
     fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
     ) -> Result<History, HistoryError> {
         match self.reads_left.replace(self.reads_left.get() - 1) {
             0 => Err((self.error)(from)),
-            _ => self.store.history(range, from, to, budget),
+            _ => self.store.history(range, filter, from, to, budget),
         }
     }
 

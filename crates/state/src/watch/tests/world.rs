@@ -12,7 +12,7 @@ use etch_api::pb::etcdserverpb::{ResponseHeader, WatchResponse};
 use etch_api::pb::mvccpb;
 use prost::Message;
 
-use crate::mvcc::{Budget, Event, EventKind, History, Revision};
+use crate::mvcc::{Budget, Event, EventFilter, EventKind, History, Revision};
 use crate::watch::{HistoryError, HistorySource, OutMessage, Wake};
 
 /// A deterministic random generator.
@@ -143,6 +143,7 @@ impl HistorySource for World {
     fn history(
         &self,
         range: &KeyRange,
+        filter: EventFilter,
         from: i64,
         to: i64,
         budget: Budget,
@@ -164,7 +165,7 @@ impl HistorySource for World {
                 return Ok(History { events, next: main, visited });
             }
             visited += 1;
-            if range.contains(&event.key) {
+            if filter.passes(event.kind) && range.contains(&event.key) {
                 events.push(Arc::clone(event));
             }
         }

@@ -51,7 +51,8 @@ fn offline_reads_refuse_a_key_that_is_not_a_revision() {
 fn reads_fail_on_a_row_that_became_invalid_after_the_start() {
     let (bolt, state) = started(&["1", "2"], 1);
     let store = state.store();
-    let history = || store.history(&KeyRange::All, 3, 3, Budget::default(), Paging::Wait);
+    let history =
+        || store.history(&KeyRange::All, EventFilter::ALL, 3, 3, Budget::default(), Paging::Wait);
     let events = history().unwrap().events;
     for main in [2, 3] {
         write_garbage(&*bolt, Bucket::Key, &Revision::new(main, 0).encode());
