@@ -14,6 +14,7 @@ use etch_auto_join::{List, Survey, substitute};
 use etch_config::Config;
 use etch_disk::backend::Damage;
 use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::Initiator;
 use etch_state::mvcc::{Revision, salvage};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -97,7 +98,7 @@ async fn hand_over(member: &Member, config: &Config) -> bool {
             "handing over the leadership because of damage",
             "transferee-member-id" => format!("{:x}", to.id),
         );
-        member.inbox.push(Command::TransferLeader(to.id, Box::new(drop)));
+        member.inbox.push(Command::TransferLeader(to.id, Initiator::Leader, Box::new(drop)));
     }
     true
 }

@@ -44,6 +44,7 @@ pub mod restore;
 mod seed;
 mod status;
 mod timers;
+mod transfers;
 mod tuning;
 mod turn;
 mod view;
@@ -64,5 +65,6 @@ pub use recover::{
     SnapshotFile, data_nearby,
 };
 pub use status::{Progress, RaftStatus};
+pub use transfers::Initiator;
 pub use view::{Position, View};
 pub use wire::Refusal;

@@ -30,6 +30,7 @@ use crate::reads::{Reads, RoundIds};
 use crate::recover::MemberParts;
 use crate::replica::{Feeds, Follower};
 use crate::status::RaftStatus;
+use crate::transfers::Initiator;
 use crate::view::{Position, View};
 use crate::{convert, old_requests};
 
@@ -91,8 +92,8 @@ pub struct Node<T> {
     pub(crate) fast_election: FastElection,
     pub(crate) slow_disk: SlowDisk,
     pub(crate) avoid_leadership: AvoidLeadership,
-    /// Whether a client has requested the last transfer of leadership that this member has begun.
-    pub(crate) is_transfer_requested: bool,
+    /// Who has asked for the last transfer of leadership that this member has begun.
+    pub(crate) transfer_initiator: Initiator,
 }
 
 impl<T: Caller> Node<T> {
@@ -161,7 +162,7 @@ impl<T: Caller> Node<T> {
             fast_election: FastElection::new(config.heartbeat_ms, config.election_ms),
             slow_disk: SlowDisk::new(config.election_ms, config.request_timeout_ms),
             avoid_leadership: AvoidLeadership::new(config.election_ms, config.request_timeout_ms),
-            is_transfer_requested: false,
+            transfer_initiator: Initiator::Leader,
             config,
         };
         node.publish_learner();

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use etch_api::Error;
 use etch_os::{log_info, log_warn};
+use etch_raft_node::Initiator;
 
 use crate::Member;
 use crate::inbox::{Command, answer_channel};
@@ -39,7 +40,7 @@ fn transfer(member: &Member, to: u64) {
         "transferee-member-id" => ids.1,
     );
     let (answer, answered) = answer_channel();
-    member.inbox.push(Command::TransferLeader(to, answer));
+    member.inbox.push(Command::TransferLeader(to, Initiator::Leader, answer));
     let began = Instant::now();
     // Raft aborts a transfer after an election timeout, so a longer wait is useless.
     let limit = Duration::from_millis(member.election_ms) + ABORT_MARGIN;

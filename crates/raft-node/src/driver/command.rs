@@ -10,7 +10,7 @@ use etch_state::Incoming;
 use etch_state::auth::AuthInfo;
 use etch_state::version::Version;
 
-use crate::{Caller, Connection, Done, Node, Output, RaftStatus, Refusal, replica};
+use crate::{Caller, Connection, Done, Initiator, Node, Output, RaftStatus, Refusal, replica};
 
 /// A callback for a result that is known as soon as its command is handled.
 pub type Callback<T> = Box<dyn FnOnce(T) + Send>;
@@ -34,10 +34,8 @@ pub enum Command<T> {
     CheckLearner(u64, T),
     /// Tell the caller when all applied changes are in the B+tree.
     CommitAll(T),
-    /// Transfer the leadership to this voter, on the member's own initiative.
-    TransferLeader(u64, Callback<Result<(), Error>>),
-    /// Transfer the leadership to this voter, at the request of a client.
-    MoveLeader(u64, Callback<Result<(), Error>>),
+    /// Transfer the leadership to this voter.
+    TransferLeader(u64, Initiator, Callback<Result<(), Error>>),
     /// Report raft's state.
     Status(Callback<RaftStatus>),
     /// A raft message from another member. Messages may be late, repeated or out of order.
@@ -157,8 +155,9 @@ fn handle<T: Caller>(node: &mut Node<T>, command: Command<T>) -> Result<(), (u64
         Command::ConfirmRenewal(lease, caller) => node.confirm_renewal(lease, caller),
         Command::CheckLearner(learner, caller) => node.check_learner(learner, caller),
         Command::CommitAll(caller) => node.commit_all(caller),
-        Command::TransferLeader(to, callback) => callback(node.transfer_leadership(to)),
-        Command::MoveLeader(to, callback) => callback(node.move_leader(to)),
+        Command::TransferLeader(to, initiator, callback) => {
+            callback(node.transfer_leadership(to, initiator));
+        }
         Command::Status(callback) => callback(node.raft_status()),
         Command::Step(message) => {
             let from = message.from();

@@ -33,7 +33,7 @@ use etch_state::Incoming;
 
 use super::*;
 use crate::output::SaveSnapshot;
-use crate::{Note, Refusal};
+use crate::{Initiator, Note, Refusal};
 
 const ALL: &[usize] = &[0, 1, 2];
 

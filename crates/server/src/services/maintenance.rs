@@ -16,6 +16,7 @@ use etch_api::{Code, Error, Status};
 use etch_member::defrag::shrink_all;
 use etch_member::inbox::{Command, answer_channel};
 use etch_os::log_info;
+use etch_raft_node::Initiator;
 use etch_raft_node::requests::{self, Claim};
 use etch_state::Reply;
 use etch_state::mvcc::DAMAGED;
@@ -172,7 +173,7 @@ pub async fn hash_kv(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Reply,
 pub async fn move_leader(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::MoveLeaderRequest = decode(message)?;
     let (sender, receiver) = answer_channel();
-    net.member.inbox.push(Command::MoveLeader(request.target_id, sender));
+    net.member.inbox.push(Command::TransferLeader(request.target_id, Initiator::Client, sender));
     receiver.await.unwrap_or(Err(Error::Stopped))?;
     let began = net.member.clock.now_ms();
     let deadline = began + net.member.request_timeout_ms;

@@ -2,6 +2,7 @@
 //! leadership. Membership changes run one at a time, and each step is retried until it is applied.
 
 use etch_api::pb::raftpb::ConfChangeType;
+use etch_raft_node::Initiator;
 use etch_state::members::{Member as Row, Members};
 
 use super::member::{Caller, Command, Role};
@@ -37,7 +38,7 @@ impl World {
         let Some(leader) = self.leader().filter(|_| self.job.is_none()) else { return false };
         if kind == Kind::HandOver {
             let to = self.members[rng.pick(&live)].row.id;
-            self.tell(leader, Command::MoveLeader(to, Box::new(drop)));
+            self.tell(leader, Command::TransferLeader(to, Initiator::Client, Box::new(drop)));
             return true;
         }
         let remove = (kind != Kind::AddMember)

@@ -8,7 +8,7 @@ use anyhow::{anyhow, bail};
 use etch_api::Error;
 use etch_disk::backend::Backend as _;
 use etch_raft_node::driver::{self, CommitStep, Committer, LogStep, TurnResult};
-use etch_raft_node::{Job, MemberChange, Note, Output, SaveSnapshot};
+use etch_raft_node::{Initiator, Job, MemberChange, Note, Output, SaveSnapshot};
 use etch_state::Reply;
 use etch_state::version::ETCD;
 
@@ -26,18 +26,18 @@ macro_rules! commands {
 
         fn counter(command: &Command) -> &'static str {
             match command {
+                // Only members with `--auto-join` send this command on their own initiative.
+                Command::TransferLeader(_, Initiator::Leader, _) => "auto-join: leadership handed over",
                 $(Command::$name { .. } => concat!("node: ", stringify!($name)),)*
                 // Only simulations that damage databases send this command, so it is not listed in `COMMANDS`.
                 Command::CommitMetDamage => "damage: commits stopped",
-                // Only members with `--auto-join` hand the leadership over by this command.
-                Command::TransferLeader(..) => "auto-join: leadership handed over",
             }
         }
     };
 }
 
 commands! {
-    Propose ProposeAs ProposePhysical ProposeChange Read ConfirmRenewal CheckLearner CommitAll MoveLeader Status
+    Propose ProposeAs ProposePhysical ProposeChange Read ConfirmRenewal CheckLearner CommitAll TransferLeader Status
     Step Connected Unreachable ProcessEnded SnapshotSent Install LowestVersion FastForward LogWritten JobDone Committed
     Follow Link LinkClosed Stop
 }

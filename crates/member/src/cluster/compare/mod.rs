@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use etch_config::{Config, Mode};
 use etch_os::{log_error, log_info, log_warn};
+use etch_raft_node::Initiator;
 use etch_raft_node::comparison::{ComparisonResponse, Method, Round, Verdict, digests_to_compare};
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -185,7 +186,7 @@ impl Monitor<'_> {
             && is_outvoted
             && let Some((to, _)) = round.opposition()
         {
-            member.inbox.push(Command::TransferLeader(to, Box::new(drop)));
+            member.inbox.push(Command::TransferLeader(to, Initiator::Leader, Box::new(drop)));
         }
         round.verdict() == Verdict::Confirmed && !round.results().is_empty()
     }

@@ -88,7 +88,7 @@ fn a_leader_with_a_slow_disk_gets_the_leadership_back_only_when_the_disk_has_rec
 fn a_stopping_leader_does_not_get_the_leadership_back_during_its_drain() {
     let mut slow = avoiding(&[1, 2], [0; 3]);
     let to = slow.cluster.id(1);
-    assert_eq!(slow.cluster.members[0].node.transfer_leadership(to), Ok(()));
+    assert_eq!(slow.cluster.members[0].node.transfer_leadership(to, Initiator::Leader), Ok(()));
     slow.load(25_000, ALL);
     assert_eq!(slow.cluster.leader_among(ALL), Some(1));
 }
@@ -121,7 +121,7 @@ fn an_unreachable_member_returns_the_leadership_at_once_after_each_move() {
     let mut slow = connected(&[], [0; 3], |_, to| to == 0);
     for _ in 0..10 {
         let (term, to) = (slow.term(), slow.cluster.id(1));
-        assert_eq!(slow.cluster.members[0].node.move_leader(to), Ok(()));
+        assert_eq!(slow.cluster.members[0].node.transfer_leadership(to, Initiator::Client), Ok(()));
         slow.load(2000, ALL);
         assert_eq!((slow.cluster.leader_among(ALL), slow.term()), (Some(0), term + 2));
     }
@@ -133,11 +133,14 @@ fn the_leadership_does_not_circle_between_an_unreachable_member_and_unwilling_vo
     for (unwilling, terms_max) in [(&[0][..], 4), (&[2], 4), (&[0, 2], 20)] {
         let mut slow = connected(&[], [0; 3], |_, to| to != 1);
         let (term, to) = (slow.term(), slow.cluster.id(1));
-        assert_eq!(slow.cluster.members[0].node.move_leader(to), Ok(()));
+        assert_eq!(slow.cluster.members[0].node.transfer_leadership(to, Initiator::Client), Ok(()));
         for _ in 0..60 {
             slow.load(1000, ALL);
             if let Some(leader) = slow.cluster.leader_among(ALL).filter(|n| unwilling.contains(n)) {
-                assert_eq!(slow.cluster.members[leader].node.transfer_leadership(to), Ok(()));
+                assert_eq!(
+                    slow.cluster.members[leader].node.transfer_leadership(to, Initiator::Leader),
+                    Ok(())
+                );
             }
         }
         assert!(slow.term() <= term + terms_max, "{unwilling:?}: {} terms", slow.term() - term);

@@ -39,7 +39,7 @@ fn a_put_does_not_leave_when_a_new_term_becomes_durable() {
     let mut cluster = Cluster::new();
     cluster.members[2].log_stalls = true;
     let next = cluster.id(1);
-    assert_eq!(cluster.members[0].node.transfer_leadership(next), Ok(()));
+    assert_eq!(cluster.members[0].node.transfer_leadership(next, Initiator::Leader), Ok(()));
     cluster.exchange(ALL);
     assert_eq!(cluster.members[2].node.view().leader(), next);
     cluster.members[2].put("key", 1);
@@ -60,7 +60,7 @@ fn a_forwarded_put_is_not_passed_on_long_after_it_arrived() {
     let proposal = cluster.take(MessageType::MsgProp).pop().expect("the leader is asked");
     let next = cluster.id(1);
     cluster.members[0].node.step(proposal).expect("a valid proposal");
-    assert_eq!(cluster.members[0].node.transfer_leadership(next), Ok(()));
+    assert_eq!(cluster.members[0].node.transfer_leadership(next, Initiator::Leader), Ok(()));
     cluster.turn(0);
     for (to, kind) in [(1, MessageType::MsgTimeoutNow), (0, MessageType::MsgVote)] {
         let id = cluster.id(to);

@@ -104,7 +104,7 @@ fn i13196_i20340_a_restart_brings_back_no_member_that_was_removed() {
 fn i11326_leadership_for_a_member_that_is_removed_stays_where_it_is() {
     let mut cluster = Cluster::new();
     let to = cluster.id(2);
-    cluster.members[0].node.transfer_leadership(to).expect("the leader may");
+    cluster.members[0].node.transfer_leadership(to, Initiator::Leader).expect("the leader may");
     // A leader takes no proposals during a transfer, so the removal waits until the transfer times out.
     let gone = Member { id: to, ..Member::default() };
     let context = Bytes::new();

@@ -209,7 +209,7 @@ fn a_member_that_has_missed_elections_tells_the_new_term() {
     let mut cluster = Cluster::new();
     for (from, to) in [(0, 1), (1, 0)] {
         let to = cluster.id(to);
-        assert_eq!(cluster.members[from].node.transfer_leadership(to), Ok(()));
+        assert_eq!(cluster.members[from].node.transfer_leadership(to, Initiator::Leader), Ok(()));
         cluster.exchange(&[0, 1]);
     }
     cluster.wait(200, ALL);

@@ -44,7 +44,7 @@ impl Cluster {
 
     fn hand_over(&mut self, from: usize, to: usize, among: &[usize]) {
         let next = self.id(to);
-        assert_eq!(self.members[from].node.transfer_leadership(next), Ok(()));
+        assert_eq!(self.members[from].node.transfer_leadership(next, Initiator::Leader), Ok(()));
         self.wait(200, among);
         assert_eq!(self.leader_among(among), Some(to));
     }

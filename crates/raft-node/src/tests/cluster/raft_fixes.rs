@@ -130,7 +130,7 @@ fn r31_no_probe_refers_to_a_dropped_entry() {
 fn i12762_reads_at_a_new_leader_need_no_retry() {
     let mut cluster = Cluster::new();
     let next = cluster.id(1);
-    assert_eq!(cluster.members[0].node.transfer_leadership(next), Ok(()));
+    assert_eq!(cluster.members[0].node.transfer_leadership(next, Initiator::Leader), Ok(()));
     let is_response = |message: &Message| message.r#type() == MessageType::MsgAppResp;
     let mut late = cluster.delay(is_response);
     assert!(cluster.members[1].node.raft.is_new_leader());

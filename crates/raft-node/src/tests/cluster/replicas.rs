@@ -353,7 +353,7 @@ fn a_source_passes_the_term_of_a_proposal_on() {
     assert_eq!(announced, Some(term));
     assert!(cluster.passes_bound_put(0, announced));
     let next = cluster.id(1);
-    assert_eq!(cluster.members[0].node.transfer_leadership(next), Ok(()));
+    assert_eq!(cluster.members[0].node.transfer_leadership(next, Initiator::Leader), Ok(()));
     cluster.wait(200, ALL);
     assert_eq!([term, term + 1].map(|to| cluster.passes_bound_put(0, Some(to))), [false, true]);
 }

@@ -12,7 +12,7 @@ fn a_write_outlives_the_leader_that_it_was_sent_to() {
         cluster.turn(2);
         let proposal = cluster.take(MessageType::MsgProp).pop().expect("the leader is asked");
         let next = cluster.id(1);
-        assert_eq!(cluster.members[0].node.transfer_leadership(next), Ok(()));
+        assert_eq!(cluster.members[0].node.transfer_leadership(next, Initiator::Leader), Ok(()));
         if is_replaced {
             cluster.turn(0);
             for (to, kind) in [(1, MessageType::MsgTimeoutNow), (0, MessageType::MsgVote)] {

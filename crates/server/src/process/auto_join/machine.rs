@@ -18,6 +18,7 @@ use etch_member::inbox::{self, answer_channel};
 use etch_member::lifecycle::{End, Fatal, Progress};
 use etch_member::start::{StartError, Startup};
 use etch_os::{log_error, log_warn};
+use etch_raft_node::Initiator;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -320,7 +321,7 @@ impl Machine for Process {
     async fn transfer_leadership(&self, to: u64) {
         let Some(member) = self.current() else { return };
         let (answer, answered) = answer_channel();
-        member.inbox.push(inbox::Command::TransferLeader(to, answer));
+        member.inbox.push(inbox::Command::TransferLeader(to, Initiator::Leader, answer));
         // The result is ignored, since the next round of auto-join checks who the leader is.
         let _ = timeout(Duration::from_millis(member.election_ms), answered).await;
     }

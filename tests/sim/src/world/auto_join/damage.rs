@@ -7,6 +7,7 @@ use std::path::Path;
 use etch_auto_join::{List, Survey, substitute};
 use etch_disk::backend::{Scrub, open_read_only};
 use etch_disk::fs::{Disk as _, Open};
+use etch_raft_node::Initiator;
 
 use super::tasks::Sim;
 use super::{Health, NAMES, Process, World};
@@ -75,7 +76,7 @@ impl World {
         }
         if let Some(to) = substitute.filter(|_| leads) {
             self.stats.count("damage: leaders that hand over");
-            self.tell(host, Command::TransferLeader(to, Box::new(drop)));
+            self.tell(host, Command::TransferLeader(to, Initiator::Leader, Box::new(drop)));
         }
     }
 

@@ -9,7 +9,7 @@ use etch_auto_join::{
     Report, Roster, Row, Settings, Start, Stored,
 };
 use etch_disk::fs::mem::Crash;
-use etch_raft_node::{RecoverError, Recovery, SnapshotFile};
+use etch_raft_node::{Initiator, RecoverError, Recovery, SnapshotFile};
 
 use super::archive::{self, Backup};
 use super::tasks::Sim;
@@ -267,7 +267,9 @@ impl Machine for Simulated {
     }
 
     async fn transfer_leadership(&self, to: u64) {
-        self.sim.world().tell(self.host, NodeCommand::TransferLeader(to, Box::new(drop)));
+        self.sim
+            .world()
+            .tell(self.host, NodeCommand::TransferLeader(to, Initiator::Leader, Box::new(drop)));
         self.step().await;
     }
 

@@ -1,5 +1,7 @@
 //! The conditions of the renewal window (invariant I10), with leaders that pause and are replaced.
 
+use etch_raft_node::Initiator;
+
 use super::member::Process;
 use super::*;
 
@@ -75,7 +77,10 @@ impl World {
     fn hand_over_unnoticed(&mut self, old: usize) -> usize {
         let new = (old + 1) % 3;
         self.network.deafen(old, 3);
-        self.tell(old, Command::TransferLeader(self.members[new].row.id, Box::new(drop)));
+        self.tell(
+            old,
+            Command::TransferLeader(self.members[new].row.id, Initiator::Leader, Box::new(drop)),
+        );
         self.step_until(|world| world.process_of(new).frontend().lessor.is_primary());
         new
     }
