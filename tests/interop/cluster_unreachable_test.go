@@ -3,11 +3,16 @@ package interop
 // A member that no other member can connect to. Raft still works, because that member opens its own connections.
 
 import (
+	"errors"
 	"fmt"
+	"io"
+	"net"
+	"os"
 	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -129,5 +134,51 @@ func TestRestartsOfFollowersCauseNoHandover(t *testing.T) {
 		if strings.Contains(s.Log.String(), unreachableLine) {
 			t.Errorf("a needless handover:\n%s", s.Log.Tail())
 		}
+	}
+}
+
+// endingStreams puts a proxy before each peer port that ends all raft streams together, like Envoy with a route timeout.
+// The proxy closes the member's side first, and the caller's side 2 s later.
+func (c *cluster) endingStreams(t *testing.T, period time.Duration) {
+	const lateClose = 2 * time.Second
+	began := time.Now()
+	for i := range c.members {
+		advertised, hidden := c.hidePeerPort(t, i)
+		startRelay(t, advertised, func(client relayClient) relayRoute {
+			const stream = "GET /raft/stream"
+			if start, _ := client.input.Peek(len(stream)); string(start) != stream {
+				return relayRoute{target: hidden}
+			}
+			if member, err := net.Dial("tcp", hidden); err == nil {
+				member.SetDeadline(time.Now().Add(period - time.Since(began)%period))
+				go io.Copy(member, client.input)
+				_, err = io.Copy(client, member)
+				member.Close()
+				if errors.Is(err, os.ErrDeadlineExceeded) {
+					time.Sleep(lateClose)
+				}
+			}
+			return relayRoute{}
+		})
+	}
+}
+
+func TestAbandonedLeaseExpiresWhileAProxyEndsTheStreams(t *testing.T) {
+	t.Parallel()
+	for _, programs := range plusNightly([][]string{{"etch", "etch", "etch"}}, []string{"etch", "etch", "etcd"}, []string{"etcd", "etcd", "etcd"}) {
+		t.Run(strings.Join(programs, " "), func(t *testing.T) {
+			t.Parallel()
+			c := newCluster(t, programs, "--unsafe-no-fsync")
+			c.endingStreams(t, 4*time.Second)
+			c.start(t)
+			client := c.client(t)
+			var lease *clientv3.LeaseGrantResponse
+			until(t, "a lease", func() (err error) { lease, err = client.Grant(timeout(), 9); return err })
+			until(t, "a key", func() error { _, err := client.Put(timeout(), "held", "", clientv3.WithLease(lease.ID)); return err })
+			until(t, "the lease expires", holds(func() bool {
+				found, err := client.Get(timeout(), "held")
+				return err == nil && found.Count == 0
+			}))
+		})
 	}
 }

@@ -1,5 +1,16 @@
 //! Transfers of the leadership: when this member hands its leadership over, and how it takes over
 //! from another leader.
+//!
+//! # The hold
+//!
+//! Every member can seem unreachable in turn, for example behind proxies that end all streams
+//! regularly. Each new leader restarts the leases, so endless handovers would keep abandoned leases
+//! alive. An unreachable leader therefore marks its `MsgTimeoutNow`, and the successor's term begins
+//! with a *hold*, during which the successor does not hand over for being unreachable. The hold lasts
+//! for [`HANDOVER_HOLD_MIN_MS`], and until every lease from before the term could have expired.
+//!
+//! Only the mark begins a hold. etcd never hands over for this reason. etch 0.6.0 neither sets nor
+//! reads the mark, so the leadership can circle through a member of that release.
 
 use etch_api::Error;
 use raft::eraftpb::{Message, MessageType};
@@ -10,9 +21,7 @@ use crate::node::Node;
 use crate::output::{Note, Role};
 use crate::policy::avoid_leadership::Candidate;
 use crate::policy::slow_disk::Lag;
-
-/// The context of `MsgTimeoutNow` in a transfer that no client has requested. etcd ignores this context.
-const UNASKED_CONTEXT: &[u8] = b"unasked";
+use crate::tuning::HANDOVER_HOLD_MIN_MS;
 
 /// Who has asked for a transfer of the leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +30,25 @@ pub enum Initiator {
     Client,
     /// The leader itself, for example before a stop.
     Leader,
+    /// A leader to which no other voter can connect. The successor's term begins with a hold.
+    UnreachableLeader,
+}
+
+impl Initiator {
+    /// The context of `MsgTimeoutNow` that names this initiator. etcd ignores the context, and sends
+    /// none.
+    fn context(self) -> &'static [u8] {
+        match self {
+            Self::Client => b"",
+            Self::Leader => b"unasked",
+            Self::UnreachableLeader => b"unreachable",
+        }
+    }
+
+    fn from_context(context: &[u8]) -> Self {
+        let mut marked = [Self::Leader, Self::UnreachableLeader].into_iter();
+        marked.find(|initiator| initiator.context() == context).unwrap_or(Self::Client)
+    }
 }
 
 impl<T: Caller> Node<T> {
@@ -43,30 +71,33 @@ impl<T: Caller> Node<T> {
         self.raft.transfer_leadership(to);
     }
 
-    /// Sets `UNASKED_CONTEXT` on `message` if it hands over the leadership on this member's own initiative.
-    pub(crate) fn mark_unasked_transfer(&self, message: &mut Message) {
-        if message.get_msg_type() == MessageType::MsgTimeoutNow
-            && self.transfer_initiator == Initiator::Leader
-        {
-            message.set_context(UNASKED_CONTEXT.into());
+    /// Names the initiator of the transfer in `message`, if the message hands over the leadership.
+    pub(crate) fn mark_transfer(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgTimeoutNow {
+            message.set_context(self.transfer_initiator.context().into());
         }
     }
 
     /// Processes `MsgTimeoutNow`, by which the leader hands its leadership to this member.
     pub(crate) fn take_over(&mut self, message: Message) {
         let leader = message.from;
-        let is_unasked = message.context == UNASKED_CONTEXT;
+        let initiator = Initiator::from_context(&message.context);
         self.step_raft(message);
         if self.raft.role() != Role::Candidate {
             return;
         }
         self.outbox.note(Note::Election(self.raft.term() - 1));
+        if initiator == Initiator::UnreachableLeader {
+            self.held_term = Some(self.raft.term());
+        }
         // Leases expire while an unreachable leader waits for a backoff. So a client's
-        // `MoveLeader` ends that backoff.
-        if !self.is_unreachable() {
-            self.avoid_leadership.transfer_received(self.now_ms, leader);
-        } else if !is_unasked {
+        // `MoveLeader` ends that backoff. A reachable member with `--avoid-leadership` still waits,
+        // because a stopping etcd hands over in the same way as for a client.
+        let is_unreachable = self.is_unreachable();
+        if initiator == Initiator::Client && (is_unreachable || !self.config.avoids_leadership) {
             self.avoid_leadership.end_backoff(leader);
+        } else if !is_unreachable {
+            self.avoid_leadership.transfer_received(self.now_ms, leader);
         }
     }
 
@@ -89,19 +120,35 @@ impl<T: Caller> Node<T> {
         let is_ready = |voter: &Replica| {
             voter.is_active && voter.matched >= committed && reachable.contains(&voter.id)
         };
-        if self.transfer_to_best(is_ready).is_some() {
+        if self.transfer_to_best(Initiator::Leader, is_ready).is_some() {
             self.slow_disk.transfer_began(now_ms);
         }
     }
 
-    /// Whether this member leads, although it is unreachable or runs with `--avoid-leadership`.
+    /// Whether this member leads, and wants to hand over because it is unreachable or runs with
+    /// `--avoid-leadership`.
     pub(crate) fn is_unwilling_leader(&self) -> bool {
-        self.raft.is_leader() && (self.config.avoids_leadership || self.is_unreachable())
+        self.raft.is_leader() && (self.config.avoids_leadership || self.is_unreachable_after_hold())
+    }
+
+    fn is_unreachable_after_hold(&self) -> bool {
+        self.is_unreachable() && !self.is_held()
+    }
+
+    /// Whether this leader's term has begun with a hold that still lasts.
+    fn is_held(&self) -> bool {
+        if self.held_term != Some(self.raft.term()) {
+            return false;
+        }
+        // An expired lease is gone only when its revocation is committed.
+        let last_expiry_ms = self.state.lessor().last_inherited_deadline_ms();
+        self.now_ms < last_expiry_ms.saturating_add(self.config.request_timeout_ms)
+            || self.now_ms < self.leadership.led_since_ms() + HANDOVER_HOLD_MIN_MS
     }
 
     /// Whether no other voter has a stream open to this member. That is also true of a sole voter,
     /// which has no successor.
-    pub(crate) fn is_unreachable(&self) -> bool {
+    fn is_unreachable(&self) -> bool {
         !self.membership.voters().iter().any(|id| self.connections.has_inbound_stream(*id))
     }
 
@@ -110,7 +157,13 @@ impl<T: Caller> Node<T> {
         if !self.is_unwilling_leader() || self.stopped {
             return;
         }
-        let is_unreachable = self.is_unreachable();
+        let is_unreachable = self.is_unreachable_after_hold();
+        // A leader with `--avoid-leadership` passes its hold on. Otherwise the leadership could
+        // circle through that leader.
+        let initiator = match is_unreachable || self.is_held() {
+            true => Initiator::UnreachableLeader,
+            false => Initiator::Leader,
+        };
         let candidates = self.membership.voters().iter().filter_map(|&id| {
             let connected_ms = self.connections.since_ms(id)?;
             let candidate = Candidate { id, matched: self.raft.replica(id)?.matched, connected_ms };
@@ -124,7 +177,7 @@ impl<T: Caller> Node<T> {
             .map(|voter| voter.id)
             .collect();
         if !self.raft.is_transferring_leadership()
-            && let Some(to) = self.transfer_to_best(|voter| ready.contains(&voter.id))
+            && let Some(to) = self.transfer_to_best(initiator, |voter| ready.contains(&voter.id))
         {
             self.avoid_leadership.transfer_began(self.now_ms, to);
             self.outbox.note(match is_unreachable {
@@ -136,7 +189,11 @@ impl<T: Caller> Node<T> {
 
     /// Begins a transfer to the most advanced voter that `is_ready` accepts, and returns its id.
     /// Voters that avoid leadership come later, and voters that accept no connection come last.
-    fn transfer_to_best(&mut self, is_ready: impl Fn(&Replica) -> bool) -> Option<u64> {
+    fn transfer_to_best(
+        &mut self,
+        initiator: Initiator,
+        is_ready: impl Fn(&Replica) -> bool,
+    ) -> Option<u64> {
         let others = self.membership.voters().iter().filter(|id| **id != self.config.id);
         let ready = others.filter_map(|id| self.raft.replica(*id)).filter(is_ready);
         let best = ready.max_by_key(|voter| {
@@ -144,7 +201,7 @@ impl<T: Caller> Node<T> {
             let is_willing = !self.connections.avoids_leadership(voter.id);
             (is_reachable, is_willing, voter.matched, voter.id)
         })?;
-        self.begin_transfer(best.id, Initiator::Leader);
+        self.begin_transfer(best.id, initiator);
         Some(best.id)
     }
 }

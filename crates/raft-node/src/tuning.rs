@@ -80,6 +80,9 @@ pub const HANDOVER_RETURN_BACKOFF_MS: u64 = 30_000;
 pub const HANDOVER_BACKOFF_MAX_MS: u64 = 3_600_000;
 /// A backoff between handovers is forgotten this long after its end.
 pub const HANDOVER_BACKOFF_RESET_MS: u64 = 600_000;
+/// The successor of an unreachable leader leads at least this long before it hands over for the same
+/// reason.
+pub const HANDOVER_HOLD_MIN_MS: u64 = 600_000;
 
 // Reads.
 

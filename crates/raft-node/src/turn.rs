@@ -203,7 +203,7 @@ impl<T: Caller> Node<T> {
         wire::join_appends(&mut messages, self.config.append_bytes_max());
         for mut message in messages {
             self.mark_fast_election(&mut message);
-            self.mark_unasked_transfer(&mut message);
+            self.mark_transfer(&mut message);
             if message.get_msg_type() == MessageType::MsgPropose {
                 mutant!(DoubledProposal, out.messages.push(wire::to_peer(message.clone())));
             }

@@ -2,9 +2,9 @@
 //! is *unreachable*: no other voter has a stream open to it. Raft works over the connections that an
 //! unreachable leader opens itself, but the followers cannot forward lease renewals to that leader.
 //!
-//! The leader chooses only a voter to which it has a stream open. The successor is therefore not
-//! unreachable, and hands over only if it has the flag, to a voter without the flag. So the
-//! leadership settles after at most two transfers.
+//! The leader chooses only a voter to which it has a stream open. If the successor becomes
+//! unreachable too, its hold applies (see `transfers.rs`). So the successor hands over only if it has
+//! the flag, to a voter without the flag, and the leadership settles after at most two transfers.
 //!
 //! A transfer holds up all writes, so the leader waits for a voter that is *ready*: for a whole
 //! election timeout, the voter has responded and has acknowledged new entries promptly. During that

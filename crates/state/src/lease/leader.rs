@@ -45,6 +45,8 @@ pub(super) struct Leader {
     checkpoints: Option<Box<Wheel>>,
     due_checkpoints: VecDeque<Entry>,
     arming: Option<Arming>,
+    /// See [`Lessor::last_inherited_deadline_ms`].
+    last_inherited_ms: u64,
 }
 
 /// A new leader's progress in setting the deadlines of the leases that existed at its promotion.
@@ -97,7 +99,9 @@ impl Lessor {
     /// renewed, and does not expire.
     pub fn arm_step(&self) {
         let mut guard = lock(&self.leader);
-        let Leader { wheel: Some(wheel), checkpoints, arming: state, .. } = &mut *guard else {
+        let Leader { wheel: Some(wheel), checkpoints, arming: state, last_inherited_ms, .. } =
+            &mut *guard
+        else {
             return;
         };
         let Some(arming) = state else { return };
@@ -121,12 +125,19 @@ impl Lessor {
         let delays = spread(found.iter().map(|(span, ..)| *span).collect(), rate.max(1));
         for ((span, _, lease), delay) in found.into_iter().zip(delays) {
             let at_ms = arming.promoted_ms.saturating_add(span + delay);
+            *last_inherited_ms = at_ms.max(*last_inherited_ms);
             // Checkpoints proposed in an earlier term are applied or lost by now.
             lease.pending_checkpoints.store(0, Ordering::SeqCst);
             wheel.insert(lease.deadline.arm(&self.epoch, at_ms), (lease.id, lease.number));
             self.plan_checkpoint(lease, arming.promoted_ms, checkpoints);
         }
         state.take_if(|arming| arming.next_shard == SHARDS);
+    }
+
+    /// The latest deadline that this leader has set for the leases that existed at its promotion, or 0
+    /// if there were none. Renewals and revocations do not change the result.
+    pub fn last_inherited_deadline_ms(&self) -> u64 {
+        lock(&self.leader).last_inherited_ms
     }
 
     /// The remaining milliseconds of each lease, by ID. A single member resumes from them after a graceful stop.

@@ -1,6 +1,8 @@
 //! Members with `--avoid-leadership`, and members that accept no connections. In each test the first
 //! member has won the election.
 
+use etch_api::pb::etcdserverpb::LeaseGrantRequest;
+
 use super::slow_disks::Slow;
 use super::*;
 use crate::Connection;
@@ -15,23 +17,56 @@ fn connected(flagged: &[usize], sync_ms: [u64; 3], can_dial: fn(usize, usize) ->
     let mut slow = Slow::new(sync_ms);
     let cluster = &mut slow.cluster;
     for us in ALL {
+        let config = &mut cluster.members[*us].node.config;
+        config.avoids_leadership = flagged.contains(us);
+        // `Slow` delivers no snapshots.
+        config.catchup_entries = 5000;
+    }
+    report_streams(cluster, 0, can_dial, can_dial);
+    slow
+}
+
+/// Tells each member that the streams `inbound(from, to)` to it and `outbound(from, to)` from it are open.
+fn report_streams(
+    cluster: &mut Cluster,
+    since_ms: u64,
+    inbound: fn(usize, usize) -> bool,
+    outbound: fn(usize, usize) -> bool,
+) {
+    for us in ALL {
         let to = |other: &usize| Connection {
             member: cluster.id(*other),
-            since_ms: 0,
+            since_ms,
             checks_terms: true,
             is_etcd: false,
-            avoids_leadership: flagged.contains(other),
-            has_inbound_stream: can_dial(*other, *us),
-            has_outbound_stream: can_dial(*us, *other),
+            avoids_leadership: cluster.members[*other].node.config.avoids_leadership,
+            has_inbound_stream: inbound(*other, *us),
+            has_outbound_stream: outbound(*us, *other),
         };
         let connections = ALL.iter().filter(|other| *other != us).map(to).collect();
-        let node = &mut cluster.members[*us].node;
-        node.set_connected(connections);
-        node.config.avoids_leadership = flagged.contains(us);
-        // `Slow` delivers no snapshots.
-        node.config.catchup_entries = 5000;
+        cluster.members[*us].node.set_connected(connections);
     }
-    slow
+}
+
+/// Runs the cluster for `seconds` behind proxies that end all streams every 20 s. The member that has
+/// opened a stream learns of its end 2 s later than the other member.
+fn cut_streams(slow: &mut Slow, seconds: u64) {
+    for _ in 0..seconds / 20 {
+        let now_ms = slow.cluster.members[0].now_ms;
+        report_streams(&mut slow.cluster, now_ms, |_, _| true, |_, _| true);
+        slow.load(15_000, ALL);
+        report_streams(&mut slow.cluster, now_ms, |_, _| false, |_, _| true);
+        slow.load(2000, ALL);
+        report_streams(&mut slow.cluster, now_ms, |_, _| true, |_, _| true);
+        slow.load(3000, ALL);
+    }
+}
+
+/// Grants a lease that nobody renews, and returns a check for its existence.
+fn abandon_lease(slow: &mut Slow, ttl: i64) -> impl Fn(&Slow) -> bool + use<> {
+    let grant = LeaseGrantRequest { id: 7, ttl }.encode_to_vec();
+    slow.cluster.members[0].node.propose(&Header::default(), RequestKind::LeaseGrant, &grant, None);
+    |slow| slow.cluster.members[0].node.state().lessor().exists(7)
 }
 
 #[test]
@@ -145,6 +180,56 @@ fn the_leadership_does_not_circle_between_an_unreachable_member_and_unwilling_vo
         }
         assert!(slow.term() <= term + terms_max, "{unwilling:?}: {} terms", slow.term() - term);
     }
+}
+
+#[test]
+fn the_successor_of_an_unreachable_leader_stays_for_ten_minutes_and_until_all_leases_could_expire()
+{
+    // The first handover is after 16 s, and the leases get another second from each new leader.
+    for (ttl, held_seconds) in [(30, 600), (698, 720)] {
+        let mut slow = avoiding(&[], [0; 3]);
+        let (term, lease_exists) = (slow.term(), abandon_lease(&mut slow, ttl));
+        cut_streams(&mut slow, 20);
+        assert_eq!((slow.term(), lease_exists(&slow)), (term + 1, true), "TTL {ttl}");
+        cut_streams(&mut slow, held_seconds - 20);
+        assert_eq!((slow.term(), lease_exists(&slow)), (term + 1, false), "TTL {ttl}");
+        cut_streams(&mut slow, 40);
+        assert_eq!(slow.term(), term + 2, "TTL {ttl}");
+    }
+}
+
+#[test]
+fn the_leadership_of_an_unreachable_member_does_not_circle_through_members_with_the_flag() {
+    let mut slow = avoiding(&[1, 2], [0; 3]);
+    let (term, lease_exists) = (slow.term(), abandon_lease(&mut slow, 60));
+    cut_streams(&mut slow, 140);
+    let found = (slow.cluster.leader_among(ALL), slow.term(), lease_exists(&slow));
+    assert_eq!(found, (Some(0), term + 2, false));
+}
+
+#[test]
+fn a_move_or_a_stop_during_a_hold_begins_no_hold() {
+    for initiator in [Initiator::Client, Initiator::Leader] {
+        let mut slow = connected(&[], [0; 3], |_, to| to != 0);
+        slow.load(2000, ALL);
+        let (term, to) = (slow.term(), slow.cluster.id(0));
+        let held = slow.cluster.leader_among(&[1, 2]).expect("a successor");
+        assert_eq!(slow.cluster.members[held].node.transfer_leadership(to, initiator), Ok(()));
+        slow.load(2000, ALL);
+        assert_eq!(slow.term(), term + 2, "{initiator:?}");
+    }
+}
+
+#[test]
+fn a_leader_that_becomes_unreachable_soon_after_a_move_returns_the_leadership_at_once() {
+    let mut slow = avoiding(&[], [0; 3]);
+    let to = slow.cluster.id(1);
+    assert_eq!(slow.cluster.members[0].node.transfer_leadership(to, Initiator::Client), Ok(()));
+    slow.load(1000, &[0, 1]);
+    assert_eq!(slow.cluster.leader_among(ALL), Some(1));
+    report_streams(&mut slow.cluster, 0, |_, to| to != 1, |_, to| to != 1);
+    slow.load(2000, &[0, 1]);
+    assert_eq!(slow.cluster.leader_among(ALL), Some(0));
 }
 
 #[test]
