@@ -33,40 +33,23 @@ impl Default for CallLimits {
 }
 
 /// Why a request got no response. The error messages include the URL.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The URL is missing or invalid.
+    #[error("{0}")]
     Url(String),
     /// The connection could not be established.
-    Dial(std::io::Error),
+    #[error("{0}")]
+    Dial(#[source] std::io::Error),
     /// The connection to this URL broke before the end of the response.
-    Broken(String, hyper::Error),
+    #[error("{url}: {why}", url = .0, why = explain(.1))]
+    Broken(String, #[source] hyper::Error),
     /// The request has timed out.
+    #[error("{0}: no answer in time")]
     Timeout(String),
     /// The response's body is too large.
+    #[error("{0}: the answer is too large")]
     TooLarge(String),
-}
-
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CallError::Url(why) => f.write_str(why),
-            CallError::Dial(error) => error.fmt(f),
-            CallError::Broken(url, error) => write!(f, "{url}: {}", explain(error)),
-            CallError::Timeout(url) => write!(f, "{url}: no answer in time"),
-            CallError::TooLarge(url) => write!(f, "{url}: the answer is too large"),
-        }
-    }
-}
-
-impl std::error::Error for CallError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            CallError::Dial(error) => Some(error),
-            CallError::Broken(_, error) => Some(error),
-            _ => None,
-        }
-    }
 }
 
 /// An HTTP/1.1 client that reuses connections. It follows no redirects.
