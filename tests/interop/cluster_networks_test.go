@@ -217,8 +217,8 @@ func TestNetworkIPv6(t *testing.T) {
 		setNames(t, "", "::1 m0.test m1.test\n127.0.0.1 m0.test m1.test\n")
 		forms(t, func(program string) *cluster {
 			c := pairAt(t, program, "http", [2]string{"m0.test", "m1.test"})
-			dropIPv6(t, c.peerPort(0))
-			dropIPv6(t, c.peerPort(1))
+			dropConnections(t, net.IPv6loopback, c.peerPort(0))
+			dropConnections(t, net.IPv6loopback, c.peerPort(1))
 			return c
 		}, "etch", "etcd")
 	})
@@ -237,13 +237,20 @@ func TestNetworkIPv6(t *testing.T) {
 	})
 }
 
-// dropIPv6 makes a port of ::1 silent: the kernel drops requests for connections while a listener's queue is full.
-func dropIPv6(t *testing.T, port int) {
-	fd := ok[int](t)(syscall.Socket(syscall.AF_INET6, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0))
+// dropConnections makes a port of a loopback address silent: the kernel drops requests for connections while a listener's
+// queue is full.
+func dropConnections(t *testing.T, ip net.IP, port int) {
+	family := syscall.AF_INET6
+	var address syscall.Sockaddr = &syscall.SockaddrInet6{Port: port, Addr: [16]byte(ip.To16())}
+	if ip.To4() != nil {
+		family, address = syscall.AF_INET, &syscall.SockaddrInet4{Port: port, Addr: [4]byte(ip.To4())}
+	}
+	fd := ok[int](t)(syscall.Socket(family, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0))
 	t.Cleanup(func() { syscall.Close(fd) })
-	fine(t, syscall.Bind(fd, &syscall.SockaddrInet6{Port: port, Addr: [16]byte(net.IPv6loopback)}))
+	fine(t, syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1))
+	fine(t, syscall.Bind(fd, address))
 	fine(t, syscall.Listen(fd, 0))
-	queued := ok[net.Conn](t)(net.Dial("tcp", fmt.Sprintf("[::1]:%d", port)))
+	queued := ok[*net.TCPConn](t)(net.DialTCP("tcp", nil, &net.TCPAddr{IP: ip, Port: port}))
 	t.Cleanup(func() { queued.Close() })
 }
 

@@ -1,26 +1,38 @@
 //! An HTTP client with a connection pool for each URL, and buffered responses.
+//!
+//! A server can have several URLs, of which some drop all packets. A call begins with the URL that
+//! has last worked, and races the connection attempts. A URL can also fail while a connection to it
+//! is open, so a request that stays unanswered is sent to the next URL too.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_net::Address;
-use http::{Request, Response};
+use etch_net::{Address, race};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use http::{Request, Response, StatusCode};
 use http_body::Body;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{sleep, timeout};
 
 use crate::body::Content;
 use crate::connection::{Connection, Timeouts, explain};
-use crate::dial::Dialer;
+use crate::dial::{BoxFuture, Dialer};
 use crate::pool::{Pool, Pooled};
 use crate::{BoxError, lock};
+
+/// A request is also sent to the next URL after its timeout, divided by this number.
+const RESEND_DIVISOR: u32 = 4;
+/// The maximum number of servers whose working URL is remembered.
+const WORKING_URLS_MAX: usize = 256;
 
 /// The time and size limits of one HTTP request.
 #[derive(Clone, Copy, Debug)]
 pub struct CallLimits {
-    /// The timeout for each URL that is tried. It covers everything from waiting for a connection
-    /// to the end of the response.
+    /// The timeout for all URLs together. It covers everything from waiting for a connection to the
+    /// end of the response.
     pub time: Duration,
     /// The maximum size of the response body, in bytes.
     pub body: usize,
@@ -31,6 +43,11 @@ impl Default for CallLimits {
         CallLimits { time: Duration::from_secs(5), body: 1 << 20 }
     }
 }
+
+/// An extension for a request that must not run twice at the same time. Such a request is sent to the
+/// next URL only after an error.
+#[derive(Clone, Copy, Debug)]
+pub struct Exclusive;
 
 /// Why a request got no response. The error messages include the URL.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +75,8 @@ pub struct Client {
     /// One connection pool per URL, so that an unresponsive server does not delay requests to other
     /// servers.
     pools: Mutex<HashMap<String, Arc<Pool>>>,
+    /// For each server with several URLs, the URL of its last successful response.
+    working_urls: Mutex<HashSet<String>>,
 }
 
 impl fmt::Debug for Client {
@@ -69,7 +88,7 @@ impl fmt::Debug for Client {
 impl Client {
     /// A client that connects with this dialer.
     pub fn new(dialer: Arc<dyn Dialer>) -> Client {
-        Client { dialer, pools: Mutex::default() }
+        Client { dialer, pools: Mutex::default(), working_urls: Mutex::default() }
     }
 
     /// Returns a client with the same dialer, and without this client's open connections.
@@ -77,26 +96,29 @@ impl Client {
         Client::new(Arc::clone(&self.dialer))
     }
 
-    /// Tries the URLs in order and returns the first response, whatever its status is. The
-    /// request's URI must be only a path. If all URLs fail, returns the error of the last URL.
+    /// Sends a request to the server that has these URLs, and returns the first response, whatever
+    /// its status is. The request's URI must be only a path. The server may get the request once for
+    /// each URL. If all URLs fail, the error of a URL that has accepted a connection is preferred.
     pub async fn call(
         &self,
         urls: &[String],
         request: Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        let mut error = CallError::Url("there is no URL to ask".to_owned());
-        for url in urls {
-            let asked = match Address::of_url(url) {
-                Ok(url) => self.ask(&url, &request, limits).await,
-                Err(why) => Err(CallError::Url(why.to_string())),
-            };
-            match asked {
-                Ok(answer) => return Ok(answer),
-                Err(why) => error = why,
-            }
-        }
-        Err(error)
+        self.call_until(urls, request, limits, |_| true).await
+    }
+
+    /// Like [`Client::call`], but treats a response like an error unless `is_final` accepts its
+    /// status.
+    pub async fn call_until(
+        &self,
+        urls: &[String],
+        request: Request<Bytes>,
+        limits: CallLimits,
+        is_final: fn(StatusCode) -> bool,
+    ) -> Result<Response<Bytes>, CallError> {
+        let called = timeout(limits.time, self.try_urls(urls, &request, limits, is_final));
+        called.await.unwrap_or_else(|_| Err(CallError::Timeout(urls.join(","))))
     }
 
     /// Sends a request with a buffered body to one URL.
@@ -116,13 +138,79 @@ impl Client {
         request: Request<impl Body<Data = Bytes, Error = BoxError> + Send + 'static>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        let url = Address::of_url(url).map_err(|why| CallError::Url(why.to_string()))?;
-        self.send(&url, request.map(|body| Content::Streamed(Box::pin(body))), limits).await
+        self.send(&parse(url)?, request.map(|body| Content::Streamed(Box::pin(body))), limits).await
     }
 
     /// Returns the dialer, for a [`Connection`] outside of the pools.
     pub fn dialer(&self) -> &dyn Dialer {
         &*self.dialer
+    }
+
+    async fn try_urls(
+        &self,
+        urls: &[String],
+        request: &Request<Bytes>,
+        limits: CallLimits,
+        is_final: fn(StatusCode) -> bool,
+    ) -> Result<Response<Bytes>, CallError> {
+        let mut untried: Vec<&str> = urls.iter().map(String::as_str).collect();
+        if urls.len() > 1 {
+            let working = lock(&self.working_urls);
+            untried.sort_by_key(|url| !working.contains(*url));
+        }
+        let is_exclusive = request.extensions().get::<Exclusive>().is_some();
+        let mut sent = FuturesUnordered::new();
+        let mut last = None;
+        let mut pause = None;
+        loop {
+            let may_send = !untried.is_empty() && (sent.is_empty() || !is_exclusive);
+            let next = async {
+                if let Some(pause) = pause {
+                    sleep(pause).await;
+                }
+                self.reserve_any(&untried, limits.time).await
+            };
+            tokio::select! {
+                biased;
+                Some((url, answer)) = sent.next() => {
+                    let status = Result::as_ref(&answer).ok().map(Response::status);
+                    if status.is_some_and(|status| status.is_success()) && urls.len() > 1 {
+                        self.set_working(url, urls);
+                    }
+                    if status.is_some_and(is_final) {
+                        return answer;
+                    }
+                    (last, pause) = (Some(answer), None);
+                }
+                reserved = next, if may_send => match reserved {
+                    Ok((at, reserved)) => {
+                        let url = untried.remove(at);
+                        let request = request.clone().map(Content::Whole);
+                        sent.push(async move { (url, reserved.exchange(request, limits.body).await) });
+                        pause = Some(limits.time / RESEND_DIVISOR);
+                    }
+                    Err(mut errors) => {
+                        untried.clear();
+                        last = last.or(errors.pop().map(Err));
+                    }
+                },
+                else => break,
+            }
+        }
+        last.unwrap_or_else(|| Err(CallError::Url("there is no URL to ask".to_owned())))
+    }
+
+    /// Remembers that `url` is the URL to begin with among the `urls` of one server.
+    fn set_working(&self, url: &str, urls: &[String]) {
+        let mut working = lock(&self.working_urls);
+        if working.contains(url) {
+            return;
+        }
+        if working.len() >= WORKING_URLS_MAX {
+            working.clear();
+        }
+        working.retain(|known| !urls.contains(known));
+        working.insert(url.to_owned());
     }
 
     async fn send(
@@ -131,33 +219,40 @@ impl Client {
         request: Request<Content>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        let asked = tokio::time::timeout(limits.time, self.exchange(url, request, limits));
+        let asked = timeout(limits.time, async {
+            self.reserve(url.clone(), limits.time).await?.exchange(request, limits.body).await
+        });
         asked.await.unwrap_or_else(|_| Err(CallError::Timeout(url.to_string())))
     }
 
-    async fn exchange(
+    /// Returns the first connection that is ready, with the index of its URL, or else the error of
+    /// each URL.
+    async fn reserve_any(
         &self,
-        url: &Address,
-        request: Request<Content>,
-        limits: CallLimits,
-    ) -> Result<Response<Bytes>, CallError> {
-        let pool = self.pool(url);
-        let (_permit, idle) = pool.take().await;
-        let mut pooled = match idle {
+        urls: &[&str],
+        connect: Duration,
+    ) -> Result<(usize, Reserved), Vec<CallError>> {
+        let mut attempts: Vec<BoxFuture<'_, _>> = Vec::new();
+        for (at, url) in urls.iter().enumerate() {
+            attempts
+                .push(Box::pin(async move { Ok((at, self.reserve(parse(url)?, connect).await?)) }));
+        }
+        race(attempts, |_| false).await
+    }
+
+    /// Takes a connection from the pool of `url`, or opens one with the timeout `connect`.
+    async fn reserve(&self, url: Address, connect: Duration) -> Result<Reserved, CallError> {
+        let pool = self.pool(&url);
+        let (permit, idle) = pool.take().await;
+        let pooled = match idle {
             Some(pooled) => pooled,
             None => {
-                let timeouts = Timeouts { connect: limits.time, read: None, write: None };
-                let opened = Connection::open(&*self.dialer, url, timeouts).await;
+                let timeouts = Timeouts { connect, read: None, write: None };
+                let opened = Connection::open(&*self.dialer, &url, timeouts).await;
                 Pooled::new(opened.map_err(CallError::Dial)?)
             }
         };
-        let connection = &mut pooled.connection;
-        let broken = |error| CallError::Broken(url.to_string(), error);
-        let (head, mut body) = connection.send(url, request).await.map_err(broken)?.into_parts();
-        let body = connection.read_to_end(&mut body, limits.body).await.map_err(broken)?;
-        let body = body.ok_or_else(|| CallError::TooLarge(url.to_string()))?;
-        pool.put(pooled);
-        Ok(Response::from_parts(head, body))
+        Ok(Reserved { url, pool, pooled, _permit: permit })
     }
 
     /// Returns the connection pool for `url`. Also evicts unused pools.
@@ -166,5 +261,34 @@ impl Client {
         pools.retain(|_, pool| pool.prune() || Arc::strong_count(pool) > 1);
         let create = || Arc::new(Pool::new(self.dialer.max_connections()));
         Arc::clone(pools.entry(url.to_string()).or_insert_with(create))
+    }
+}
+
+fn parse(url: &str) -> Result<Address, CallError> {
+    Address::of_url(url).map_err(|why| CallError::Url(why.to_string()))
+}
+
+/// A connection that one request may use.
+struct Reserved {
+    url: Address,
+    pool: Arc<Pool>,
+    pooled: Pooled,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Reserved {
+    /// Sends the request, reads the response, and returns the connection to its pool.
+    async fn exchange(
+        mut self,
+        request: Request<Content>,
+        body_max: usize,
+    ) -> Result<Response<Bytes>, CallError> {
+        let (url, connection) = (&self.url, &mut self.pooled.connection);
+        let broken = |error| CallError::Broken(url.to_string(), error);
+        let (head, mut body) = connection.send(url, request).await.map_err(broken)?.into_parts();
+        let body = connection.read_to_end(&mut body, body_max).await.map_err(broken)?;
+        let body = body.ok_or_else(|| CallError::TooLarge(url.to_string()))?;
+        self.pool.put(self.pooled);
+        Ok(Response::from_parts(head, body))
     }
 }

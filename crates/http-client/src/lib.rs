@@ -13,7 +13,7 @@ mod dial;
 mod pool;
 
 pub use body::{Collector, Content};
-pub use client::{CallError, CallLimits, Client};
+pub use client::{CallError, CallLimits, Client, Exclusive};
 pub use connection::{Connection, Timeouts, explain};
 pub use deadline::Deadline;
 pub use dial::{BoxFuture, Dialer, Plain};

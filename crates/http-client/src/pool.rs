@@ -1,11 +1,11 @@
 //! A bounded connection pool for one URL.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::connection::Connection;
 use crate::lock;
@@ -29,21 +29,21 @@ impl Pooled {
 pub(crate) struct Pool {
     /// Limits the number of connections. A request holds a permit while it opens or uses a
     /// connection.
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     /// The idle connections with the time when each became idle, oldest first.
     idle: Mutex<VecDeque<(Pooled, Instant)>>,
 }
 
 impl Pool {
     pub(crate) fn new(size: usize) -> Pool {
-        Pool { permits: Semaphore::new(size), idle: Mutex::default() }
+        Pool { permits: Arc::new(Semaphore::new(size)), idle: Mutex::default() }
     }
 
     /// Waits for a permit in FIFO order, and returns it with an idle connection if there is a
     /// suitable one. Otherwise the caller may open a new connection.
-    pub(crate) async fn take(&self) -> (Option<SemaphorePermit<'_>>, Option<Pooled>) {
+    pub(crate) async fn take(&self) -> (Option<OwnedSemaphorePermit>, Option<Pooled>) {
         // The semaphore is never closed.
-        let permit = self.permits.acquire().await.ok();
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         while let Some(mut pooled) = self.take_idle() {
             if pooled.connection.is_ready().await {
                 return (permit, Some(pooled));

@@ -54,7 +54,8 @@ async fn connect_any(
             connect(to, options.local).await.map_err(|e| e.within(format_args!("dial tcp {to}")))
         }));
     }
-    match tokio::time::timeout(options.timeout.unwrap_or(Duration::MAX), race(attempts)).await {
+    let connected = race(attempts, |_| false);
+    match tokio::time::timeout(options.timeout.unwrap_or(Duration::MAX), connected).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(mut errors)) => {
             // Prefer "connection refused", which is more informative than an error such as a

@@ -38,5 +38,6 @@ pub use connect::{Route, Stream, connect, connect_tuned, open_socket};
 pub use dial::{DialOptions, dial};
 pub use error::{Error, with_context};
 pub use nss::disable_nss;
+pub use race::race;
 pub use resolver::{Resolver, resolve, resolve_blocking};
 pub use srv::{Service, service_names};

@@ -1,32 +1,29 @@
 //! Races attempts with staggered starts, so that an unresponsive server causes only a short delay.
-//! This is used for the addresses of a host (RFC 8305, Happy Eyeballs) and for name servers.
+//! This is used for the addresses of a host (RFC 8305, Happy Eyeballs), for name servers, and for the
+//! peer URLs of a member.
 
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
-use crate::error::{Cause, Error};
-
 /// The next attempt starts if no running attempt has finished for this long. The value is Go's
 /// fallback delay between IPv6 and IPv4.
 const STAGGER: Duration = Duration::from_millis(300);
 
-/// Starts the attempts at intervals of [`STAGGER`], or at once after a failure. Returns the first
+/// Starts the attempts at intervals of 300 ms, or at once after a failure. Returns the first
 /// success, or else the errors in the order of the attempts.
 ///
-/// "No such host" is a definite answer, and ends the race once all earlier attempts have failed.
-/// Earlier attempts are awaited because the first name server may know private names that a second,
-/// public name server does not.
-pub(crate) async fn race<T>(
-    attempts: Vec<BoxFuture<'_, Result<T, Error>>>,
-) -> Result<T, Vec<Error>> {
-    let mut errors: Vec<Option<Error>> = vec![None; attempts.len()];
+/// An error that `is_definite` accepts ends the race once all earlier attempts have failed.
+pub async fn race<T, E>(
+    attempts: Vec<BoxFuture<'_, Result<T, E>>>,
+    is_definite: fn(&E) -> bool,
+) -> Result<T, Vec<E>> {
+    let mut errors: Vec<Option<E>> = attempts.iter().map(|_| None).collect();
     let mut waiting = attempts.into_iter().enumerate();
     let mut running = FuturesUnordered::new();
     loop {
-        let answer =
-            errors.iter().position(|e| e.as_ref().map(Error::cause) == Some(Cause::NoSuchHost));
+        let answer = errors.iter().position(|e| e.as_ref().is_some_and(is_definite));
         match answer {
             Some(at) if errors[..at].iter().all(Option::is_some) => break,
             Some(_) => {}
@@ -51,6 +48,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
+    use crate::error::{Cause, Error};
 
     /// Races attempts that are given as a delay in milliseconds and a result. Returns the outcome
     /// and the elapsed simulated milliseconds.
@@ -62,7 +60,10 @@ mod tests {
                 result
             }) as _
         });
-        (race(attempts.collect()).await, began.elapsed().as_millis())
+        (
+            race(attempts.collect(), |e: &Error| e.cause() == Cause::NoSuchHost).await,
+            began.elapsed().as_millis(),
+        )
     }
 
     #[tokio::test(start_paused = true)]

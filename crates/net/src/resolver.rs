@@ -247,11 +247,14 @@ impl Resolver {
                     self.search(server, candidates, kind).await.map_err(|e| failed(name, server, e))
                 }));
             }
-            let mut errors = match race(searches).await {
+            // The race waits for earlier name servers, which may know private names that a public
+            // name server does not.
+            let is_unknown = |error: &Error| error.cause() == Cause::NoSuchHost;
+            let mut errors = match race(searches, is_unknown).await {
                 Ok(records) => return Ok(records),
                 Err(errors) => errors,
             };
-            if let Some(at) = errors.iter().position(|error| error.cause() == Cause::NoSuchHost) {
+            if let Some(at) = errors.iter().position(is_unknown) {
                 return Err(errors.swap_remove(at));
             }
             last = errors.swap_remove(0);

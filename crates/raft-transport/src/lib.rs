@@ -34,12 +34,12 @@ mod stream;
 mod transport;
 
 pub use etch_http_client::{
-    BoxError, BoxFuture, CallError, CallLimits, Client, Deadline, Dialer, Plain,
+    BoxError, BoxFuture, CallError, CallLimits, Client, Deadline, Dialer, Exclusive, Plain,
 };
 pub use etch_net::{Address, Stream};
 pub use event::{Event, Level, Line, Value};
 pub use owner::{InstallError, Job, LocalBoxFuture, Owner};
-pub use settings::Settings;
+pub use settings::{Settings, connect_timeout};
 pub use snapshot::{SnapshotBody, SnapshotSource};
 pub use stats::{Histogram, PeerStats, Stats, Transfers};
 pub use transport::Transport;

@@ -33,6 +33,11 @@ pub struct Settings {
 /// The minimum read and write timeout. The interval of link heartbeats is derived from it.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
+/// How long a TCP connect to another member may take, as in etcd.
+pub fn connect_timeout(election_timeout: Duration) -> Duration {
+    Duration::from_secs(1) + election_timeout
+}
+
 impl Settings {
     /// The default of [`Settings::append_queue_bytes`].
     pub const APPEND_QUEUE_BYTES: usize = 64 << 20;
@@ -61,7 +66,7 @@ impl Settings {
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
-        Duration::from_secs(1) + self.election_timeout
+        connect_timeout(self.election_timeout)
     }
 
     /// Returns the interval of the keepalive frames on a raft stream, which is well below

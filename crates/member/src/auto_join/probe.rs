@@ -67,13 +67,14 @@ async fn status(
     }
     let request = request.body(Bytes::new())?;
     let limits = CallLimits { time: timeout, ..CallLimits::default() };
-    let answer = peers.call(&[url.to_owned()], request, limits).await?;
+    let urls = [url.to_owned()];
+    let answer = peers.call(&urls, request, limits).await?;
     match answer.status() {
         StatusCode::OK => serde_json::from_slice(answer.body())
             .map(ProbeResult::Etch)
             .map_err(|why| anyhow!("{url}{STATUS_PATH}: {why}")),
         StatusCode::NOT_FOUND => {
-            let running = ask::members(peers, url, timeout).await.map_err(|(_, why)| why)?;
+            let running = ask::members(peers, &urls, timeout).await.map_err(|(_, why)| why)?;
             Ok(ProbeResult::Etcd(Roster { cluster: running.cluster, members: running.members }))
         }
         other => Err(anyhow!("{url}{STATUS_PATH}: {other}")),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::{etcdserverpb as pb, leasepb};
 use etch_raft_node::CallState;
-use etch_raft_transport::CallLimits;
+use etch_raft_transport::{CallLimits, Exclusive};
 use futures_util::stream::{self, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
@@ -38,8 +38,6 @@ async fn forward<T>(
     done: impl Fn(&Response<Bytes>) -> Option<Result<T, Error>>,
 ) -> Result<T, Error> {
     let deadline = member.clock.now_ms() + member.request_timeout_ms;
-    // A promotion that the last leader has begun would be refused by the next.
-    let is_repeatable = !request.uri().path().starts_with(PROMOTE);
     loop {
         let left = deadline.saturating_sub(member.clock.now_ms());
         let leader = member.view.leader();
@@ -50,7 +48,7 @@ async fn forward<T>(
         if !urls.is_empty() {
             let answer = tokio::select! {
                 answer = call(member, &urls, request.clone(), left) => answer,
-                () = leader_replaced(member, leader, &urls), if is_repeatable => None,
+                () = leader_replaced(member, leader, &urls), if is_repeatable(request) => None,
             };
             if let Some(done) = answer.as_ref().and_then(&done) {
                 return done;
@@ -70,6 +68,12 @@ async fn forward<T>(
     }
 }
 
+/// Whether a request may be sent again before its response. A promotion that the leader has begun
+/// would be refused the second time.
+fn is_repeatable(request: &Request<Bytes>) -> bool {
+    !request.uri().path().starts_with(PROMOTE)
+}
+
 async fn call(
     member: &Member,
     urls: &[String],
@@ -78,6 +82,9 @@ async fn call(
 ) -> Option<Response<Bytes>> {
     if !member.mode.is_member() {
         request.headers_mut().insert(RELAY, HeaderValue::from_static("1"));
+    }
+    if !is_repeatable(&request) {
+        request.extensions_mut().insert(Exclusive);
     }
     let limits = CallLimits { time: Duration::from_millis(timeout_ms), body: MAX_RESPONSE_BYTES };
     member.peers.client.call(urls, request, limits).await.ok()

@@ -28,17 +28,18 @@ pub(crate) struct Page {
 
 /// Sends HTTP GET requests to peer ports.
 pub(crate) trait Peers {
-    /// Gets `path` below a peer URL.
-    async fn get(&self, url: &str, path: &str, timeout: Duration) -> anyhow::Result<Page>;
+    /// Gets `path` from the member that has these peer URLs.
+    async fn get(&self, urls: &[String], path: &str, timeout: Duration) -> anyhow::Result<Page>;
 }
 
 impl Peers for etch_raft_transport::Client {
-    async fn get(&self, url: &str, path: &str, timeout: Duration) -> anyhow::Result<Page> {
+    async fn get(&self, urls: &[String], path: &str, timeout: Duration) -> anyhow::Result<Page> {
         let request = Request::get(path).body(Bytes::new())?;
         let limits = CallLimits { time: timeout, ..CallLimits::default() };
-        let answer = self.call(&[url.to_owned()], request, limits).await?;
+        let answer =
+            self.call_until(urls, request, limits, |status| status == StatusCode::OK).await?;
         if answer.status() != StatusCode::OK {
-            bail!("{url}{path}: {}", answer.status());
+            bail!("{}{path}: {}", urls.join(","), answer.status());
         }
         let cluster = answer.headers().get("X-Etcd-Cluster-ID").and_then(|id| id.to_str().ok());
         Ok(Page { cluster: cluster.map(str::to_owned), body: answer.into_body() })
@@ -52,17 +53,17 @@ pub(crate) struct RunningCluster {
     pub(crate) cluster: u64,
     /// All members.
     pub(crate) members: Vec<Member>,
-    /// The peer URL that answered.
+    /// The peer URLs that were asked, with commas between them.
     pub(super) source_url: String,
 }
 
 /// Asks one member for the cluster.
 pub(crate) async fn members(
     peers: &impl Peers,
-    url: &str,
+    urls: &[String],
     timeout: Duration,
 ) -> Result<RunningCluster, (&'static str, anyhow::Error)> {
-    let page = peers.get(url, "/members", timeout).await;
+    let page = peers.get(urls, "/members", timeout).await;
     let page = page.map_err(|why| ("failed to get cluster response", why))?;
     let members: Vec<Member> = serde_json::from_slice(&page.body)
         .map_err(|why| ("failed to unmarshal cluster response", why.into()))?;
@@ -70,7 +71,7 @@ pub(crate) async fn members(
     let cluster = u64::from_str_radix(&id, 16).map_err(|why| {
         ("failed to parse cluster ID", anyhow!("X-Etcd-Cluster-ID {id:?}: {why}"))
     })?;
-    Ok(RunningCluster { cluster, members, source_url: url.to_owned() })
+    Ok(RunningCluster { cluster, members, source_url: urls.join(",") })
 }
 
 /// The part of `/version` that is used.
@@ -126,7 +127,7 @@ async fn cluster_versions(
     let read = |page: &Page| Some(serde_json::from_slice::<Versions>(&page.body).ok()?.cluster);
     let deadline = Instant::now() + timeout;
     loop {
-        let ask = |other| first(peers, other, "/version", timeout, log, read);
+        let ask = |other| fetch(peers, other, "/version", timeout, log, read);
         let texts = join_all(others.iter().map(ask)).await;
         let is_undecided = texts.iter().any(Option::is_some)
             && texts.iter().flatten().all(|text| text == "not_decided");
@@ -167,15 +168,15 @@ async fn is_downgrading(
         _ => None,
     };
     for other in others {
-        if let Some(is) = first(peers, other, "/downgrade/enabled", timeout, log, read).await {
+        if let Some(is) = fetch(peers, other, "/downgrade/enabled", timeout, log, read).await {
             return is;
         }
     }
     false
 }
 
-/// Tries the member's URLs in order, and returns the first response that `read` accepts.
-async fn first<T>(
+/// Gets `path` from another member, and returns what `read` finds in the response. Logs a failure.
+async fn fetch<T>(
     peers: &impl Peers,
     other: &Member,
     path: &str,
@@ -183,24 +184,22 @@ async fn first<T>(
     log: &Logger,
     read: impl Fn(&Page) -> Option<T>,
 ) -> Option<T> {
-    for url in &other.peer_urls {
-        let (message, why) = match peers.get(url, path, timeout).await {
-            Ok(page) => match read(&page) {
-                Some(found) => return Some(found),
-                None => {
-                    let start = &page.body[..page.body.len().min(200)];
-                    ("failed to unmarshal response", anyhow!("{}", start.escape_ascii()))
-                }
-            },
-            Err(why) => ("failed to reach the peer URL", why),
-        };
-        log_warn!(
-            log,
-            message,
-            "address" => format!("{url}{path}"),
-            "remote-member-id" => format!("{:x}", other.id),
-            "error" => why,
-        );
-    }
+    let (message, why) = match peers.get(&other.peer_urls, path, timeout).await {
+        Ok(page) => match read(&page) {
+            Some(found) => return Some(found),
+            None => {
+                let start = &page.body[..page.body.len().min(200)];
+                ("failed to unmarshal response", anyhow!("{}", start.escape_ascii()))
+            }
+        },
+        Err(why) => ("failed to reach the peer URL", why),
+    };
+    log_warn!(
+        log,
+        message,
+        "address" => format!("{}{path}", other.peer_urls.join(",")),
+        "remote-member-id" => format!("{:x}", other.id),
+        "error" => why,
+    );
     None
 }

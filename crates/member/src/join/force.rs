@@ -50,11 +50,13 @@ pub(super) async fn check_no_leader(
 
 /// Whether the server at `url` is in this cluster, and reaches a leader with a quorum in time.
 async fn finds_leader(peers: &impl Peers, url: &str, cluster: u64, timeout: Duration) -> bool {
+    let urls = [url.to_owned()];
     let search = async {
-        while ask::members(peers, url, timeout).await.is_ok_and(|found| found.cluster == cluster) {
+        while ask::members(peers, &urls, timeout).await.is_ok_and(|found| found.cluster == cluster)
+        {
             // This is the only peer endpoint that needs a linearizable read. An election can make
             // it fail.
-            if peers.get(url, DOWNGRADE, timeout).await.is_ok() {
+            if peers.get(&urls, DOWNGRADE, timeout).await.is_ok() {
                 return true;
             }
             tokio::time::sleep(ask::RETRY_INTERVAL).await;

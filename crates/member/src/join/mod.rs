@@ -207,7 +207,7 @@ async fn check_never_bootstrapped(
 ) -> anyhow::Result<()> {
     let urls = initial.urls_of_others(&config.name);
     let answers =
-        join_all(urls.iter().map(|url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT))).await;
+        join_all(urls.chunks(1).map(|url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT))).await;
     // Errors are ignored: in a new cluster the others usually do not answer yet.
     let answers: Vec<ask::RunningCluster> = answers.into_iter().flatten().collect();
     let known = |running: &&ask::RunningCluster| {

@@ -5,7 +5,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use etch_config::{Config, Url};
+use etch_config::{Config, Url, urls};
 use etch_net::{InitialCluster, Lookup, UrlResolver, same_texts};
 use etch_os::log_warn;
 use etch_os::logging::Logger;
@@ -32,10 +32,12 @@ pub(super) async fn join(
     let resolver = resolver(names, log);
     let mut refusal = None;
     // Concurrently, so that a member that is down does not delay the others.
-    let ask =
-        |url: String| async move { (ask::members(peers, &url, MEMBER_LIST_TIMEOUT).await, url) };
-    let urls = initial.urls_of_others(&config.name);
-    let mut asked: FuturesUnordered<_> = urls.into_iter().map(ask).collect();
+    let ask = |(_, urls)| async move {
+        let urls = urls::strings(urls);
+        (ask::members(peers, &urls, MEMBER_LIST_TIMEOUT).await, urls.join(","))
+    };
+    let others = initial.iter().filter(|(name, _)| *name != config.name);
+    let mut asked: FuturesUnordered<_> = others.map(ask).collect();
     while let Some((answer, url)) = asked.next().await {
         let running = match answer {
             Ok(running) => running,

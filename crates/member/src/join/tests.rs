@@ -34,10 +34,10 @@ impl FakePeers {
 }
 
 impl Peers for FakePeers {
-    async fn get(&self, url: &str, path: &str, _: Duration) -> anyhow::Result<Page> {
-        let (cluster, body) = self
-            .0
-            .get(&format!("{url}{path}"))
+    async fn get(&self, urls: &[String], path: &str, _: Duration) -> anyhow::Result<Page> {
+        let (cluster, body) = urls
+            .iter()
+            .find_map(|url| self.0.get(&format!("{url}{path}")))
             .ok_or_else(|| anyhow!("connect: connection refused"))?;
         Ok(Page { cluster: cluster.clone(), body: Bytes::from(body.clone()) })
     }
@@ -73,9 +73,9 @@ fn run<T>(task: impl Future<Output = T>) -> T {
 struct ChangingPeers(FakePeers, FakePeers, OnceCell<Instant>);
 
 impl Peers for ChangingPeers {
-    async fn get(&self, url: &str, path: &str, timeout: Duration) -> anyhow::Result<Page> {
+    async fn get(&self, urls: &[String], path: &str, timeout: Duration) -> anyhow::Result<Page> {
         let is_early = self.2.get_or_init(Instant::now).elapsed() < Duration::from_secs(2);
-        (if is_early { &self.0 } else { &self.1 }).get(url, path, timeout).await
+        (if is_early { &self.0 } else { &self.1 }).get(urls, path, timeout).await
     }
 }
 

@@ -11,7 +11,7 @@ use etch_config::{Config, urls};
 use etch_net::{DialOptions, Route};
 use etch_os::log_info;
 use etch_os::logging::Logger;
-use etch_raft_transport::{Address, BoxFuture, Dialer, Stream};
+use etch_raft_transport::{Address, BoxFuture, Dialer, Stream, connect_timeout};
 use etch_tls::{AuthorityUse, Connector, PeerClientOptions};
 
 use crate::files;
@@ -24,6 +24,8 @@ pub struct MemberDialer {
     tls: Connector,
     /// The address to connect from, if it is not the system's choice.
     local: Option<IpAddr>,
+    /// The limit of each TCP connect, also for a request that may take longer.
+    connect_timeout: Duration,
 }
 
 /// The dialer that the flags describe.
@@ -45,7 +47,8 @@ pub fn dialer(config: &Config, log: &Logger) -> anyhow::Result<Arc<MemberDialer>
         let shown = local.map_or_else(String::new, |address| address.to_string());
         log_info!(log, "setting member local address", "LocalAddr" => shown, "advertise-peer-urls" => advertised);
     }
-    Ok(Arc::new(MemberDialer { tls, local }))
+    let connect_timeout = connect_timeout(Duration::from_millis(config.election_timeout));
+    Ok(Arc::new(MemberDialer { tls, local, connect_timeout }))
 }
 
 impl Dialer for MemberDialer {
@@ -54,7 +57,8 @@ impl Dialer for MemberDialer {
         url: &'a Address,
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
-        let route = Route::Direct(DialOptions { local: self.local, timeout: Some(timeout) });
+        let timeout = Some(timeout.min(self.connect_timeout));
+        let route = Route::Direct(DialOptions { local: self.local, timeout });
         Box::pin(etch_net::connect(url, route, move |socket| async move {
             let handshake = self.tls.connect(&url.host, socket);
             let timed_out =

@@ -8,3 +8,4 @@ mod pauses;
 mod pool;
 mod refusals;
 mod snapshots;
+mod urls;
