@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use etch_http_client::{Connection, Content, Timeouts, explain};
 use etch_net::Address;
 use http::header::HeaderValue;
@@ -41,7 +40,12 @@ pub(crate) async fn run(transport: Arc<Transport>, peer: Arc<Peer>, kind: Stream
         if let Some((url, urls)) = peer.url() {
             match transport.open(&peer, &url, kind).await {
                 Ok((connection, body)) => {
-                    transport.read_stream(&peer, kind, connection, body).await;
+                    let end = transport.read_stream(&peer, kind, connection, body).await;
+                    // The URL probably drops packets now, and another dial there would have to
+                    // time out too.
+                    if end.is_err_and(|error| is_timeout(&error)) {
+                        peer.rotate_url(&url);
+                    }
                     silent = Some(0);
                 }
                 Err(refused) => {
@@ -76,6 +80,16 @@ fn next_delay(previous: Duration, lasted: Duration) -> Duration {
         (previous * 2).clamp(REDIAL_DELAY_MIN, REDIAL_DELAY_MAX)
     }
 }
+
+fn is_timeout(error: &anyhow::Error) -> bool {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+    causes.any(|cause| cause.kind() == io::ErrorKind::TimedOut)
+}
+
+/// The error of a stream's connection.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", explain(.0))]
+struct Broken(#[source] hyper::Error);
 
 impl Transport {
     async fn open(
@@ -137,7 +151,7 @@ impl Transport {
         kind: StreamKind,
         connection: Connection,
         body: Incoming,
-    ) {
+    ) -> anyhow::Result<()> {
         let member = peer.id;
         let stream = kind.name();
         self.activate(peer);
@@ -149,9 +163,10 @@ impl Transport {
         self.log(Event::StreamLost { member, stream, writes: false, error });
         // After a clean end of the stream the peer may still be up, so only an error marks it as
         // unreachable.
-        if let Err(why) = end {
+        if let Err(why) = &end {
             self.deactivate(peer, "read", stream, &why.to_string());
         }
+        end
     }
 
     async fn read(
@@ -168,7 +183,7 @@ impl Transport {
             StreamKind::Message => Decoder::Message(MessageDecoder::default()),
         };
         while let Some(bytes) = connection.read(&mut body).await {
-            let bytes = bytes.map_err(|error| anyhow!(explain(&error)))?;
+            let bytes = bytes.map_err(Broken)?;
             peer.record_response();
             peer.counters.received_bytes.fetch_add(bytes.len() as u64, Relaxed);
             decoder.push(bytes);

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_raft_transport::{Address, BoxFuture, Dialer, Event, SnapshotSource, Stream};
-use tokio::io::{DuplexStream, duplex};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, duplex};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::spawn_local;
 use tokio::time::{Sleep, sleep};
 
-use crate::member::{Member, OwnerCall, run_ahead, serve};
+use crate::member::{CLUSTER, Member, OwnerCall, run_ahead, serve};
 use crate::snapshots::{installed, report, snapshot};
 
 const PIECE: &[u8] = b"a piece";
@@ -119,6 +119,46 @@ fn a_peer_that_stays_away_is_reported_again() {
                 _ => None,
             })
             .await;
+        }
+    });
+}
+
+/// A dialer whose connections accept a raft stream, and then stay silent. It reports the host of each
+/// `message` stream.
+struct Silent(UnboundedSender<String>);
+
+impl Dialer for Silent {
+    fn dial<'a>(
+        &'a self,
+        url: &'a Address,
+        _timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
+        let (near, far) = duplex(64 << 10);
+        let (hosts, host) = (self.0.clone(), url.host.clone());
+        tokio::spawn(async move {
+            let mut lines = BufReader::new(far).lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                if line.starts_with("GET /raft/stream/message/") {
+                    let _ = hosts.send(host.clone());
+                } else if line.is_empty() {
+                    let head = format!("HTTP/1.1 200 OK\r\nx-etcd-cluster-id: {CLUSTER:x}\r\n\r\n");
+                    let _ = lines.get_mut().write_all(head.as_bytes()).await;
+                }
+            }
+        });
+        Box::pin(async { Ok(Box::new(near) as _) })
+    }
+}
+
+#[test]
+fn a_stream_that_has_become_silent_is_opened_at_the_next_url() {
+    run_ahead(async {
+        let (hosts, mut opened) = unbounded_channel();
+        let url = "http://a:2380".to_owned();
+        let a = Member::behind(Arc::new(Silent(hosts)), url, 0xa, |_| {}, false);
+        a.transport.set_peer(0xb, vec!["http://b1:2380".to_owned(), "http://b2:2380".to_owned()]);
+        for host in ["b1", "b2", "b1"] {
+            assert_eq!(opened.recv().await.as_deref(), Some(host));
         }
     });
 }
