@@ -5,6 +5,8 @@ package interop
 import (
 	"bytes"
 	"fmt"
+	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -65,6 +67,58 @@ func TestSalvagedCopiesShowTheirLastRevision(t *testing.T) {
 		snapshot := filepath.Join(t.TempDir(), "copy.db")
 		runWithInput(t, s, "utl salvage "+s.Dir+" "+snapshot, "", 0, "Snapshot saved")
 		runWithInput(t, s, "utl hashkv -w json "+snapshot, "", 0, fmt.Sprintf(`"hashRevision":%d,`, revision))
+	}
+}
+
+// offsetInLog finds a text in the first records of a log's file. It returns -1 if the text is absent.
+func offsetInLog(t *testing.T, path, text string) int64 {
+	log := ok[*os.File](t)(os.Open(path))
+	defer log.Close()
+	return int64(bytes.Index(ok[[]byte](t)(io.ReadAll(io.LimitReader(log, 1<<16))), []byte(text)))
+}
+
+func TestKilledReplicaKeepsTheWritesOfItsLog(t *testing.T) {
+	t.Parallel()
+	const warning = "cannot apply the replica's whole log"
+	c := runSources(t, 1)
+	for _, row := range []struct {
+		name     string
+		harm     func(t *testing.T, member, wal string)
+		expected []string
+	}{
+		{"an intact log", nil, []string{"first", "second", "third"}},
+		{"a damaged log", func(t *testing.T, _, wal string) { damage(t, wal, offsetInLog(t, wal, "second"), []byte("x")) }, []string{"first"}},
+		{"no log", func(t *testing.T, _, wal string) { fine(t, os.Remove(wal)) }, nil},
+		{"a log that has ended three starts", func(t *testing.T, member, _ string) { file(t, member, "log-attempts", "123") }, nil},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			ok[*clientv3.DeleteResponse](t)(c.client(t).Delete(timeout(), "", clientv3.WithPrefix()))
+			r := startReplica(t, "r", c.peers, "--backend-batch-interval=1h")
+			// Whatever the interval, the replica commits its first write to the database at once.
+			putAll(t, newClient(t, r.Server), "committed=", "first=", "second=", "third=")
+			member := filepath.Join(r.files().Dir, "member")
+			wal := ok[[]string](t)(filepath.Glob(member + "/wal/*.wal"))[0]
+			// The response to a put does not wait for the replica's own log.
+			until(t, "the log has the last put", holds(func() bool { return offsetInLog(t, wal, "third") >= 0 }))
+			r.Stop(t, syscall.SIGKILL)
+			if row.harm != nil {
+				row.harm(t, member, wal)
+			}
+			r.setFlag("replica-of", freeURL(t))
+			r.Launch(t)
+			r.isUnready(t, r.previousFile())
+			restoreTo(t, r.previousFile(), filepath.Join(t.TempDir(), "restored"))
+			keys := keysInSnapshot(t, r.previousFile())
+			delete(keys, "committed")
+			if !slices.Equal(slices.Sorted(maps.Keys(keys)), row.expected) {
+				t.Errorf("the previous data has the keys %v", keys)
+			}
+			if row.harm != nil {
+				r.says(t, warning)
+			} else if r.Log.of(warning) > 0 {
+				t.Error("the replica warns of an intact log")
+			}
+		})
 	}
 }
 

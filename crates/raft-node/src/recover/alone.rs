@@ -164,7 +164,7 @@ fn copy(disk: &dyn Disk, database: &backend::Snapshot, to: &Path) -> io::Result<
 }
 
 /// Applies entries, and commits them to the state's file.
-fn apply(state: &mut State, backend: &Bolt, entries: &[Entry]) -> io::Result<()> {
+pub(super) fn apply(state: &mut State, backend: &Bolt, entries: &[Entry]) -> io::Result<()> {
     let commit = |state: &mut State| {
         let (mut batch, revision) = state.take_commit();
         backend.commit(&mut batch).map(|_| state.committed(revision))

@@ -1,21 +1,26 @@
-//! Opens the state of a read replica from a copy of its source's database.
+//! Opens the state of a read replica from a copy of its source's database, and applies the log
+//! that a replica has left behind.
 
 use std::sync::Arc;
 
 use etch_api::pb::etcdserverpb::Metadata;
+use etch_api::pb::raftpb::Entry;
+use etch_disk::backend::open_read_only;
 use etch_disk::fs::Disk;
-use etch_disk::wal::Wal;
+use etch_disk::wal::{self, RecordKind, Wal};
+use etch_state::offline;
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
-use super::{Identity, MemberParts, RecoverError, Recovered, Recovery};
+use super::error::at;
+use super::{Identity, MemberParts, RecoverError, Recovered, Recovery, alone};
 use crate::convert::conf_state_to_wal;
 use crate::log::Log;
 use crate::memory::Dropped;
 
 impl Recovery {
-    /// Opens a directory that has only the database, and begins a log after its last entry. The directory is never
-    /// opened again, so the disk need not flush.
+    /// Opens a directory that has only the database, and begins a log after its last entry. No node starts on
+    /// the directory again, so the disk need not flush.
     pub fn open_copy(
         &self,
         disk: &Arc<dyn Disk>,
@@ -56,5 +61,42 @@ impl Recovery {
             forced: None,
             founders: Vec::new(),
         })
+    }
+
+    /// Applies the log of a stopped replica to its database. All entries of that log are committed,
+    /// because the source has applied them. The keys are loaded only if the database lacks an entry.
+    ///
+    /// # Errors
+    /// A file is damaged, or an entry cannot be applied. The database is still consistent, and has
+    /// the entries before a damaged part of the log.
+    pub fn apply_replica_log(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
+        let path = self.db();
+        let applied = open_read_only(disk.as_ref(), &path)
+            .and_then(|database| offline::consistent_index(&database))
+            .map_err(at(&path))?;
+        let mut entries = Vec::new();
+        let mut last = applied;
+        let read = wal::records(disk.as_ref(), &self.wal_dir, applied, |_, kind, data| {
+            if kind == RecordKind::Entry
+                && let Ok(entry) = Entry::decode(data)
+            {
+                last = last.max(entry.index());
+                if entry.index() == applied + 1 + entries.len() as u64 {
+                    entries.push(entry);
+                }
+            }
+        });
+        if !entries.is_empty() {
+            let (backend, mut state) = self.open_state(disk)?;
+            alone::apply(&mut state, &backend, &entries).map_err(at(&path))?;
+        }
+        read?;
+        let reached = applied + entries.len() as u64;
+        if reached < last {
+            let dir = self.wal_dir.display();
+            let why = format!("the WAL in {dir} lacks the entry {}", reached + 1);
+            return Err(RecoverError::Mismatch(why));
+        }
+        Ok(())
     }
 }

@@ -106,14 +106,20 @@ impl Replica {
         End::Failed(format!("cannot write to {path}: {}", os_error_text(error)))
     }
 
-    /// Builds the configuration of the replica's node. Settings that affect how entries are applied
-    /// are taken from the source.
-    fn configure(&self, source: &Welcome) -> Config {
+    /// Builds the part of the node's configuration that does not depend on a source.
+    pub(super) fn node_config(&self) -> Config {
         let mut config = self.host.join.config.clone();
         config.data_dir = self.directory.path().to_string_lossy().into_owned();
         config.wal_dir.clear();
         // A replica takes a new copy at each start, so it needs neither fsync nor old WAL files.
         (config.unsafe_no_fsync, config.max_wals) = (true, 1);
+        config
+    }
+
+    /// Builds the configuration of the replica's node. Settings that affect how entries are applied
+    /// are taken from the source.
+    fn configure(&self, source: &Welcome) -> Config {
+        let mut config = self.node_config();
         (config.heartbeat_interval, config.election_timeout) =
             (source.heartbeat_ms, source.election_ms);
         (config.max_learners, config.quota_backend_bytes) =

@@ -93,6 +93,15 @@ impl Directory {
         Ok(self.path.join("member/wal").try_exists()? && self.database().try_exists()?)
     }
 
+    /// Counts an attempt to apply the node's log, and returns the number of earlier attempts. The
+    /// count is the size of a file among the node's files.
+    pub fn count_log_attempt(&self) -> io::Result<u64> {
+        let path = self.path.join("member/log-attempts");
+        let file = File::options().append(true).create(true).mode(0o600).open(path)?;
+        let earlier = file.metadata()?.len();
+        file.set_len(earlier + 1).map(|()| earlier)
+    }
+
     /// Deletes the node's files, but no snapshot file.
     pub fn clear(&self) -> io::Result<()> {
         match fs::remove_dir_all(self.path.join("member")) {

@@ -13,6 +13,7 @@ mod follow;
 mod previous;
 
 use std::cell::{Cell, RefCell};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +24,7 @@ use etch_member::lifecycle::Fatal;
 use etch_os::logging::Logger;
 use etch_os::{log_error, log_warn};
 use etch_raft_node::replica::Sources;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use self::connect::Connection;
 use self::directory::Directory;
@@ -35,8 +36,6 @@ use crate::process::join_state::{Requests, random};
 /// The pause after refused credentials or a refused copy. Each attempt makes the source write log
 /// lines and hash a password.
 const REFUSED_PAUSE: Duration = Duration::from_secs(3);
-/// How long the replica waits for the last commit of a database that it keeps.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server process that runs with `--replica-of`.
 pub struct Replica {
@@ -98,7 +97,7 @@ impl Role for Replica {
         let mut backoff = Backoff::default();
         loop {
             self.host.join.lag.begin();
-            if let Err(error) = self.on_disk(previous::set_aside).await {
+            if let Err(error) = self.set_aside().await {
                 return format!("cannot empty {}: {error}", self.directory.path().display());
             }
             backoff.wait().await;
@@ -126,6 +125,12 @@ impl Replica {
         let directory = Arc::clone(&self.directory);
         let log = self.host.join.log.clone();
         blocking(move || work(&directory, &log)).await
+    }
+
+    /// Makes the database of the stopped node the previous database.
+    async fn set_aside(&self) -> io::Result<()> {
+        let config = self.node_config();
+        self.on_disk(move |directory, log| previous::set_aside(directory, &config, log)).await
     }
 
     /// Reports why the replica gets no copy, and offers its previous database to the operator.
@@ -196,10 +201,6 @@ impl Replica {
         join.current().has_withdrawn = is_withdrawn;
         self.report(State::Joining, why, false);
         join.lag.begin();
-        if is_withdrawn {
-            // Without this commit, the file is still consistent, but lacks the newest writes.
-            let _ = timeout(COMMIT_TIMEOUT, member.commit_everything()).await;
-        }
         // Halt instead of stopping gracefully: running calls cannot finish without a source, and
         // the data may be wrong.
         member.lifecycle.halt();
@@ -208,10 +209,10 @@ impl Replica {
         if !is_withdrawn {
             return;
         }
-        let kept = self.on_disk(|directory, log| {
-            previous::set_aside(directory, log)?;
-            previous::keep(directory, log)
-        });
+        let kept = async {
+            self.set_aside().await?;
+            self.on_disk(previous::keep).await
+        };
         if let Err(error) = kept.await {
             log_error!(join.log, "cannot keep the replica's data as a snapshot file", "error" => error.to_string());
         }

@@ -4,17 +4,27 @@
 //! after a source has shown the same history, and is otherwise kept as a snapshot file. All
 //! functions perform blocking I/O.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Arc;
 use std::{fs, io};
 
+use anyhow::{anyhow, ensure};
+use etch_config::Config;
 use etch_disk::backend::{Bucket, Snapshot, open_read_only};
-use etch_disk::fs::RealDisk;
+use etch_disk::fs::{Disk, RealDisk};
+use etch_member::start;
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
+use etch_raft_node::MemoryShares;
 use etch_raft_node::replica::Position;
 use etch_state::{auth, offline};
 
 use super::directory::Directory;
+
+/// How many starts try to apply a log. An attempt may itself end the process, for example for lack
+/// of memory.
+const LOG_ATTEMPTS_MAX: u64 = 3;
 
 /// What a source has shown of its history.
 #[derive(Clone, Copy)]
@@ -34,14 +44,34 @@ enum History {
     Different,
 }
 
-/// Makes the database of the stopped node the previous database, and deletes the node's other files.
-pub(super) fn set_aside(directory: &Directory, log: &Logger) -> io::Result<()> {
+/// Makes the database of the stopped node the previous database, with the writes of the node's log.
+/// Then deletes the node's other files. `config` is the node's configuration.
+pub(super) fn set_aside(directory: &Directory, config: &Config, log: &Logger) -> io::Result<()> {
     if directory.has_complete_database()? {
+        if let Err(error) = apply_log(directory, config) {
+            log_warn!(
+                log,
+                "cannot apply the replica's whole log; its previous data may lack the newest writes",
+                "error" => error.to_string(),
+            );
+        }
         // Both databases exist if an older release has run in between.
         keep(directory, log)?;
         fs::rename(directory.database(), directory.previous())?;
     }
     directory.clear()
+}
+
+fn apply_log(directory: &Directory, config: &Config) -> anyhow::Result<()> {
+    // A full disk may refuse the count, although the database file has room for the writes.
+    let attempts = directory.count_log_attempt().unwrap_or(0);
+    ensure!(attempts < LOG_ATTEMPTS_MAX, "the process has ended during {attempts} attempts");
+    let mut files = start::recovery(config, MemoryShares::UNLIMITED)?;
+    // The source's limits are no longer known, and the replica's own must refuse no entry.
+    (files.state.quota_bytes, files.state.max_learners) = (0, usize::MAX);
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+    let applied = catch_unwind(AssertUnwindSafe(|| files.apply_replica_log(&disk)));
+    Ok(applied.map_err(|_| anyhow!("an entry has caused a panic"))??)
 }
 
 /// Prepares the previous database for a restore, and returns its revision. Returns `None` if there
