@@ -136,7 +136,17 @@ fn list(view: &View<'_>, out: &mut Judgment) {
 }
 
 fn alarms(view: &View<'_>, out: &mut Judgment) {
-    for (id, alarm) in view.alarms() {
+    for reported @ (id, alarm) in view.alarms() {
+        if view.may_be_disarmed(reported) {
+            let owner = view.name_of(*id).unwrap_or_else(|| format!("{id:x}"));
+            let text = format!(
+                "Only lagging members report the alarm {alarm} of {owner}, so it may be disarmed."
+            );
+            out.add(Level::Unknown, text).advise(
+                "If this lasts, run `etchctl alarm list` with each member as the endpoint.",
+            );
+            continue;
+        }
         let finding = match view.name_of(*id) {
             Some(name) => out
                 .problem(format!("the member has the alarm {alarm}, so the cluster refuses writes"))

@@ -22,8 +22,7 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
         let ProbeResult::Silent(why) = answer else { continue };
         // Not every unreachable URL is a problem: the URL may come from an outdated member table,
         // or the member may answer at another of its URLs.
-        if view.survey.list.has_url(url) || view.row(url).is_some_and(|r| view.url_of(r).is_none())
-        {
+        if view.is_listed(url) || view.row(url).is_some_and(|r| view.url_of(r).is_none()) {
             let finding = out.problem(format!("no answer: {why}")).about(&view.name(url));
             finding.advise("Check that the member is running, and that the network reaches it.");
         }

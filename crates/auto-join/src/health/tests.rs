@@ -340,3 +340,39 @@ fn init_and_recover_are_advised_only_where_they_apply() {
         assert_eq!(text.contains("cluster recover"), is_advised, "{text}");
     }
 }
+
+#[test]
+fn an_alarm_is_reported_whichever_member_lacks_it() {
+    for without in ["a", "b", "c"] {
+        let survey = with_all(|status| {
+            let alarm = (status.name != without).then(|| (2, "CORRUPT".to_owned()));
+            (member(status).applied, member(status).alarms) = (9, alarm.into_iter().collect());
+        });
+        expect(false, "b: the member has the alarm CORRUPT", survey);
+    }
+}
+
+#[test]
+fn an_alarm_that_only_a_lagging_member_has_decides_nothing() {
+    let survey = with_c(|c| member(c).alarms = vec![(2, "NOSPACE".into())]);
+    assert!(judge(&survey, &Evidence::default()).is_undecided());
+    expect(false, "Only lagging members report the alarm NOSPACE of b", survey);
+}
+
+#[test]
+fn an_observer_does_not_expect_a_removed_member_of_its_list() {
+    let beside_observer = |mode| {
+        let removed = Entry { name: "removed".into(), url: "http://removed".into() };
+        let mut all = healthy();
+        let list = List::new([all[0].list.entries(), &[removed]].concat()).unwrap();
+        for status in &mut all {
+            let own = if mode == Mode::Manual { List::default() } else { status.list.clone() };
+            (status.mode, status.list) = (mode, own);
+            member(status).members[2].is_learner = true;
+        }
+        (all[2].mode, all[2].state, all[2].list) = (Mode::Observer, State::Observer, list.clone());
+        said(&silence(Survey { list, ..survey(all) }, "http://removed"))
+    };
+    assert!(beside_observer(Mode::Manual).0);
+    assert!(!beside_observer(Mode::AutoJoin).1.contains("no answer"));
+}

@@ -90,13 +90,22 @@ impl<'a> View<'a> {
         same.map(|(_, other)| other.applied.saturating_sub(member.applied)).max().unwrap_or(0)
     }
 
-    /// The alarms, according to the member that has applied the most.
+    /// Returns the alarms that any member reports. Members that were restored from different
+    /// snapshots can have different alarms.
     pub fn alarms(&self) -> BTreeSet<&'a (u64, String)> {
-        self.ours()
-            .max_by_key(|member| member.applied)
-            .into_iter()
-            .flat_map(|m| &m.alarms)
-            .collect()
+        self.ours().flat_map(|member| &member.alarms).collect()
+    }
+
+    /// Returns whether only lagging members report `alarm`, which may then be disarmed already.
+    pub(super) fn may_be_disarmed(&self, alarm: &(u64, String)) -> bool {
+        !self.ours().any(|member| self.lag(member) == 0 && member.alarms.contains(alarm))
+    }
+
+    /// Returns whether a list expects a member at `url`. An observer's list does not follow changes
+    /// of the membership, so it counts only while no member table is known.
+    pub fn is_listed(&self, url: &str) -> bool {
+        self.survey.list.has_url(url)
+            && (self.table.is_empty() || self.lists().any(|(_, list)| list.has_url(url)))
     }
 
     /// Describes each sign of a split brain, such as different cluster IDs or two leaders. An

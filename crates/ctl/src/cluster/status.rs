@@ -116,7 +116,7 @@ fn line(view: &View<'_>, url: &str, answer: &ProbeResult, etcd: Option<&Etcd>) -
     let mut id = row.map(|row| row.id);
     line.role = row.map(|row| if row.is_learner { "learner" } else { "voter" });
     match answer {
-        ProbeResult::Silent(_) if row.is_none() && !view.survey.list.has_url(url) => return None,
+        ProbeResult::Silent(_) if row.is_none() && !view.is_listed(url) => return None,
         ProbeResult::Silent(why) => line.reason = Some(format!("no answer: {why}")),
         ProbeResult::Etcd(_) => {
             line.program = etcd.and_then(|etcd| etcd.program).or(Some("etcd"));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_auto_join::health::{Replica, Vitals};
+use etch_auto_join::health::{Replica, View, Vitals};
 use etch_auto_join::{Evidence, Integrity, Judgment, ProbeResult, Row, State, Survey, judge};
 use etch_config::Config;
 use etch_member::Member;
@@ -128,7 +128,10 @@ impl Cluster {
         for row in &rows {
             wanted.extend(row.peer_urls.iter().min_by_key(is_silent).map(|url| (url, Some(row))));
         }
+        let evidence = Evidence::default();
+        let view = View::new(survey, &evidence);
         let listed = survey.list.entries().iter().map(|entry| &entry.url);
+        let listed = listed.filter(|url| view.is_listed(url));
         wanted.extend(listed.filter(|url| !urls.contains(url)).map(|url| (url, None)));
         let lines = wanted.into_iter().map(|(url, row)| line(shared, survey, url, row));
         let mut lines = join_all(lines).await;
