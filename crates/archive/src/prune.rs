@@ -45,6 +45,20 @@ struct KeptBases {
     starts: [Option<Base>; 2],
 }
 
+impl KeptBases {
+    /// Returns the bases to delete. `floor` is the base that the pruning marker names.
+    ///
+    /// The newest base comes first, so that a suspect base is never left without the older base that
+    /// restores use in its place.
+    fn others(&self, bases: &[Base], floor: Option<Base>) -> Vec<Base> {
+        // If the marker's base has become suspect, restores start from an older base. The marker
+        // never moves back, and without its base a trial restore would report a loss.
+        let marked = self.starts[0].map(|start| floor.map_or(start, |floor| floor.max(start)));
+        let is_old = |base: &Base| ![self.verified, self.starts[0], marked].contains(&Some(*base));
+        bases[..self.first].iter().copied().rev().filter(is_old).collect()
+    }
+}
+
 impl Pruning<'_> {
     /// Prunes the member's timeline, and the ancestors that are known to belong to the same
     /// cluster. Keeps every moment within the retention period, and the last verified base. Returns
@@ -141,10 +155,7 @@ impl Pruning<'_> {
         for start in kept.starts.iter().flatten() {
             needed = needed.min(archive.manifest(timeline, start)?.segment);
         }
-        let is_old = |base: &&Base| ![kept.verified, kept.starts[0]].contains(&Some(**base));
-        // Delete the newest base first, so that a suspect base is never left without the older base
-        // that restores use in its place.
-        let old: Vec<&Base> = bases[..kept.first].iter().rev().filter(is_old).collect();
+        let old = kept.others(bases, names.floor());
         let new_floor = kept.starts[0].filter(|floor| Some(*floor) > names.floor());
         if let Some(floor) = new_floor.filter(|floor| *floor > bases[0]) {
             let manifest = archive.manifest(timeline, &floor)?;
@@ -162,7 +173,7 @@ impl Pruning<'_> {
             new_floor.filter(|floor| !(0..FLOOR_ATTEMPTS).any(|_| record(floor).is_ok()));
         let mut needed_bases = kept.starts.iter().chain([&kept.verified]).flatten();
         assert!(
-            needed_bases.all(|base| !old.contains(&base)),
+            needed_bases.all(|base| !old.contains(base)),
             "invariant I17: a base that is verified or needed for a restore is pruned"
         );
         let mut deleted =
@@ -251,4 +262,21 @@ impl Archive {
 fn restore_start(bases: &[Base], at: usize, findings: &Findings) -> Option<Base> {
     let usable = bases.get(..=at)?.iter().rfind(|base| findings.is_usable(base));
     Some(*usable.unwrap_or(&bases[at]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_base_of_the_marker_stays_until_the_marker_moves() {
+        let bases = [1, 2, 3, 4, 5].map(|index| Base { index, time_ms: 0, revision: 1, member: 1 });
+        let deleted = |start: usize| {
+            let starts = [Some(bases[start]), None];
+            let kept = KeptBases { first: 4, verified: Some(bases[0]), starts };
+            Vec::from_iter(kept.others(&bases, Some(bases[2])).iter().map(|base| base.index))
+        };
+        assert_eq!(deleted(0), [4, 2], "all later bases are suspect");
+        assert_eq!(deleted(4), [4, 3, 2]);
+    }
 }

@@ -108,6 +108,11 @@ fn auto_join_keeps_its_invariants() {
 }
 
 #[test]
+fn the_operator_discards_a_sole_voter_that_returns_after_a_later_recovery() {
+    assert_eq!(run(&auto_join(802_561)).violations, Vec::<String>::new());
+}
+
+#[test]
 fn watches_survive_repeated_restores_and_recoveries() {
     for seed in [5, 11, 17] {
         let report = run(&Options { load_ms: 20_000, ..auto_join(seed) });
@@ -173,7 +178,7 @@ fn the_archive_keeps_its_invariants() {
 
 #[test]
 fn wrong_bases_are_neither_verified_nor_restored() {
-    for seed in 50..70 {
+    for seed in (50..70).chain([803_781]) {
         let report = run(&archive(seed));
         assert_eq!(report.violations, Vec::<String>::new(), "{}", report.options.command());
     }

@@ -49,6 +49,7 @@ pub async fn run(sim: Sim) {
         if sim.with(|w| now > w.options.load_ms + RESTORE_MS) {
             sim.world().restore_if_all_damaged();
             sim.world().give_up_stalled_voter();
+            sim.world().discard_former_histories();
         }
         sim.world().retire_unlisted();
         if has_leader {
@@ -191,6 +192,18 @@ impl World {
                 })
         };
         self.auto.truth.voters().count() == size && (0..size).all(votes)
+    }
+
+    /// Wipes each held machine whose data was given up by a later recovery, as its message advises.
+    fn discard_former_histories(&mut self) {
+        for host in 0..NAMES.len() {
+            let agent = self.auto.hosts[host].agent.as_ref();
+            let is_held = agent.is_some_and(|agent| agent.report.state == State::Held);
+            if is_held && self.has_leader() && !self.is_in_last_era(host) {
+                self.stats.count("former histories discarded");
+                self.wipe(host);
+            }
+        }
     }
 
     /// Turns off the machines that have left the cluster.
