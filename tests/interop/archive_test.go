@@ -38,6 +38,7 @@ func TestArchiveInS3(t *testing.T) {
 		"a denied object":          archiveDeniedObject,
 		"a standby may not write":  archiveStandbyMayNotWrite,
 		"an empty page token":      archiveEmptyPageToken,
+		"a foreign name":           archiveForeignName,
 		"a strict store":           archiveStrictStore,
 		"a practice restore":       archivePractice,
 		"a leftover practice":      archiveLeftoverPractice,

@@ -4,7 +4,7 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
-use etch_archive::Store;
+use etch_archive::{Listed, Store};
 
 use crate::directory::Directory;
 
@@ -39,7 +39,7 @@ impl Store for Guarded {
         self.call(|| self.store.get(names))
     }
 
-    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<Listed>> {
         self.call(|| self.store.list(dir, after, limit))
     }
 

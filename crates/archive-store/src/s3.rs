@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io::{self, Read};
 
 use bytes::{Buf as _, Bytes};
-use etch_archive::Store;
+use etch_archive::{Listed, Store};
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
@@ -13,7 +13,7 @@ use object_store::aws::{AmazonS3, AmazonS3ConfigKey as Key};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::multipart::MultipartStore as _;
 use object_store::path::Path;
-use object_store::{Error, ObjectStore as _, ObjectStoreExt as _, PutMode};
+use object_store::{Error, ListResult, ObjectStore as _, ObjectStoreExt as _, PutMode};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::Cancel;
@@ -74,6 +74,29 @@ impl S3 {
         request: impl Fn() -> F,
     ) -> io::Result<T> {
         self.run(self.retry.run(request))
+    }
+
+    /// Lists the names that begin with `start`, and passes each page to `add`. `add` returns how many
+    /// names it has collected in all, and the listing ends when that number reaches `limit`.
+    fn list_pages(
+        &self,
+        start: &str,
+        mut options: PaginatedListOptions,
+        limit: usize,
+        mut add: impl FnMut(ListResult) -> usize,
+    ) -> io::Result<()> {
+        let prefix = format!("{}{start}", self.prefix);
+        let client = self.client();
+        let mut count = 0;
+        while count < limit {
+            options.max_keys = Some((limit - count).min(PAGE));
+            let page = self.send(|| client.list_paginated(Some(&prefix), options.clone()))?;
+            count = add(page.result);
+            // Some stores mark the last page with an empty token.
+            let Some(token) = page.page_token.filter(|token| !token.is_empty()) else { break };
+            (options.offset, options.page_token) = (None, Some(token));
+        }
+        Ok(())
     }
 
     /// Runs `work`. If its error shows that the store needs `fallback`, runs it again with that
@@ -167,42 +190,37 @@ impl Store for S3 {
         self.run(stream::iter(&paths).map(get).buffered(CONCURRENCY).try_collect())
     }
 
-    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
-        let dir = format!("{}{dir}/", self.prefix);
-        let mut names = Vec::new();
-        let mut page_token = None;
-        let client = self.client();
-        while names.len() < limit {
-            let options = PaginatedListOptions {
-                offset: (!after.is_empty() && page_token.is_none())
-                    .then(|| format!("{}{after}", self.prefix)),
-                max_keys: Some((limit - names.len()).min(PAGE)),
-                page_token,
-                ..PaginatedListOptions::default()
-            };
-            let page = self.send(|| client.list_paginated(Some(&dir), options.clone()))?;
-            let found = page
-                .result
-                .objects
-                .iter()
-                .filter_map(|object| object.location.as_ref().strip_prefix(&self.prefix));
-            names.extend(found.filter(|name| *name > after).map(str::to_owned));
-            // Some stores mark the last page with an empty token.
-            page_token = page.page_token.filter(|token| !token.is_empty());
-            if page_token.is_none() {
-                break;
-            }
-        }
-        names.sort();
-        names.truncate(limit);
-        Ok(names)
+    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<Listed>> {
+        let mut found = Vec::new();
+        let options = PaginatedListOptions {
+            offset: (!after.is_empty()).then(|| format!("{}{after}", self.prefix)),
+            ..PaginatedListOptions::default()
+        };
+        self.list_pages(&format!("{dir}/"), options, limit, |page| {
+            let objects = page.objects.iter().filter_map(|object| {
+                let name = object.location.as_ref().strip_prefix(&self.prefix)?;
+                (name > after).then(|| Listed { name: name.into(), size: Some(object.size) })
+            });
+            found.extend(objects);
+            found.len()
+        })?;
+        found.sort();
+        found.truncate(limit);
+        Ok(found)
     }
 
     fn directories(&self) -> io::Result<Vec<String>> {
-        let root = self.path("")?;
-        let client = self.client();
-        let found = self.send(|| client.list_with_delimiter(Some(&root)))?.common_prefixes;
-        Ok(found.iter().filter_map(Path::filename).map(str::to_owned).collect())
+        let mut names = Vec::new();
+        let options =
+            PaginatedListOptions { delimiter: Some("/".into()), ..PaginatedListOptions::default() };
+        // Leave out the objects of other programs. `object_store` refuses a whole page if one name
+        // has a doubled slash or a control character.
+        self.list_pages("0", options, usize::MAX, |page| {
+            names.extend(page.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned));
+            names.len()
+        })?;
+        names.sort();
+        Ok(names)
     }
 
     fn delete(&self, names: &[String]) -> io::Result<()> {

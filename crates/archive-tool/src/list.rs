@@ -83,7 +83,7 @@ pub fn table(lines: &[Line]) -> String {
 impl Line {
     pub fn read(archive: &Archive, timeline: &Timeline) -> Result<Self, Error> {
         let range = archive.range(timeline)?;
-        let oldest = archive.oldest_base(timeline, &range.bases)?;
+        let oldest = archive.oldest_base(&range)?;
         let mut trials = archive.trials(timeline)?;
         Ok(Self { range, oldest, findings: Findings::of(&trials), last_trial: trials.pop() })
     }
@@ -120,7 +120,7 @@ impl Line {
     }
 
     fn json(&self) -> serde_json::Value {
-        let Range { timeline, bases, end } = &self.range;
+        let Range { timeline, bases, end, .. } = &self.range;
         let moment =
             |revision, time_ms| json!({ "revision": revision, "time": format_time(time_ms) });
         let last = self.range.last();

@@ -7,7 +7,8 @@ use serde::de::DeserializeOwned;
 
 use crate::format::Jump;
 use crate::format::{self, Fingerprint, Manifest};
-use crate::{Base, Codec, Error, Mark, Segment, Store, Timeline, Trial};
+use crate::log_start::earliest_segment;
+use crate::{Base, Codec, Error, Listed, Mark, Segment, Store, Timeline, Trial};
 
 /// The number of object names listed per request, which is the page size of S3.
 pub(crate) const PAGE: usize = 1000;
@@ -87,7 +88,7 @@ impl Archive {
     }
 
     pub(crate) fn base_names(&self, timeline: &Timeline) -> Result<BaseNames, Error> {
-        let names = self.list_all(&timeline.dir("base"), "")?;
+        let names = self.list_all(&timeline.dir("base"))?;
         let with = |object: fn(&Timeline, &Base) -> String| -> Vec<Base> {
             let base = |name: &String| Base::parse(name).filter(|b| object(timeline, b) == *name);
             names.iter().filter_map(base).collect()
@@ -111,7 +112,9 @@ impl Archive {
         &self,
         timeline: &Timeline,
     ) -> Result<(Vec<Trial>, Option<Error>), Error> {
-        let names = self.list_all(&timeline.dir("verified"), "")?;
+        let mut names = self.list_all(&timeline.dir("verified"))?;
+        // Another program's object could have any size.
+        names.retain(|name| format::stem(name).parse().is_ok_and(|at| timeline.trial(at) == *name));
         // A result that another OS user has written may not be readable by this process.
         let objects = self.get_each(&names)?;
         let denial = objects.last().and_then(|object| object.as_ref().err()).cloned();
@@ -125,8 +128,9 @@ impl Archive {
 
     /// Returns the position of the last log entry that is archived in `timeline`.
     pub fn end(&self, timeline: &Timeline) -> Result<End, Error> {
-        let newest = self.bases(timeline)?.pop();
-        let end = self.end_after(timeline, newest);
+        let names = self.base_names(timeline)?;
+        let newest = names.complete.last().copied();
+        let end = self.end_after(timeline, newest, names.floor());
         // If a newer base has appeared, another member may just have pruned the segment that was
         // being read. That is a race, not damage.
         if matches!(end, Err(Error::Damaged(_))) && self.bases(timeline)?.pop() != newest {
@@ -135,18 +139,24 @@ impl Archive {
         end
     }
 
-    fn end_after(&self, timeline: &Timeline, newest: Option<Base>) -> Result<End, Error> {
-        let from = match newest.map(|base| self.manifest(timeline, &base)) {
+    fn end_after(
+        &self,
+        timeline: &Timeline,
+        newest: Option<Base>,
+        floor: Option<Base>,
+    ) -> Result<End, Error> {
+        let known = match newest.map(|base| self.manifest(timeline, &base)) {
             Some(Ok(manifest)) => manifest.segment,
             Some(Err(error)) if !matches!(error, Error::Damaged(_) | Error::Denied(_)) => {
                 return Err(error);
             }
             _ => 0,
         };
+        let from = floor.filter(|_| known == 0).map_or(known, |floor| earliest_segment(&floor));
         match self.count_segments(timeline, from..=u64::MAX)?.1 {
             Some(last) => Ok(End::after(&self.read_segment(timeline, last)?.header)),
-            None if from == 0 => self.check_key(timeline).map(|()| End::of_empty(timeline)),
-            None => Err(Error::missing(&timeline.segment(from))),
+            None if known == 0 => self.check_key(timeline).map(|()| End::of_empty(timeline)),
+            None => Err(Error::missing(&timeline.segment(known))),
         }
     }
 
@@ -188,7 +198,7 @@ impl Archive {
         // The manifest of a lagging member names an earlier segment than its base needs, and that
         // segment may have been pruned. Count again from the oldest remaining segment.
         if missing > 0
-            && let [oldest] = self.segments(timeline, 0, 1)?[..]
+            && let [oldest] = self.segments(timeline, from.segment, 1)?[..]
             && (from.segment + 1..=from.base.index + 1).contains(&oldest)
         {
             return match self.read_segment(timeline, oldest) {
@@ -203,26 +213,39 @@ impl Archive {
         self.segment(timeline, first, self.get(&timeline.segment(first))?)
     }
 
-    /// The first indexes of up to `limit` segments that begin at `first` or later.
+    /// The first indexes of up to `limit` segments that begin at `first` or later. `first` must not
+    /// be far below [`Self::log_start`].
     pub(crate) fn segments(
         &self,
         timeline: &Timeline,
         first: u64,
         limit: usize,
     ) -> Result<Vec<u64>, Error> {
+        let listed = self.list_segments(timeline, &timeline.dir("log"), first, limit)?;
+        Ok(listed.into_iter().map(|(first, _)| first).collect())
+    }
+
+    /// Like [`Self::segments`], but looks only below `dir`, and adds the size of each object.
+    pub(crate) fn list_segments(
+        &self,
+        timeline: &Timeline,
+        dir: &str,
+        first: u64,
+        limit: usize,
+    ) -> Result<Vec<(u64, Option<u64>)>, Error> {
         let mut after =
             first.checked_sub(1).map(|before| timeline.segment(before)).unwrap_or_default();
         let mut found = Vec::new();
         loop {
             let wanted = limit - found.len();
-            let mut names =
-                self.store.list(&timeline.dir("log"), &after, wanted).map_err(Error::store)?;
-            let index = |name: &String| {
-                format::stem(name).parse().ok().filter(|i| timeline.segment(*i) == *name)
+            let mut objects = self.store.list(dir, &after, wanted).map_err(Error::store)?;
+            let segment = |Listed { name, size }: &Listed| {
+                let first = format::stem(name).parse().ok()?;
+                (timeline.segment(first) == *name).then_some((first, *size))
             };
-            found.extend(names.iter().filter_map(index));
-            match (names.len() == wanted && found.len() < limit, names.pop()) {
-                (true, Some(last)) => after = last,
+            found.extend(objects.iter().filter_map(segment));
+            match (objects.len() == wanted && found.len() < limit, objects.pop()) {
+                (true, Some(last)) => after = last.name,
                 _ => return Ok(found),
             }
         }
@@ -259,8 +282,20 @@ impl Archive {
         self.store.create(name, object).map(drop).map_err(Error::store)
     }
 
-    pub(crate) fn list_all(&self, dir: &str, after: &str) -> Result<Vec<String>, Error> {
-        self.store.list(dir, after, usize::MAX).map_err(Error::store)
+    /// Lists the names of all objects below `dir`.
+    pub(crate) fn list_all(&self, dir: &str) -> Result<Vec<String>, Error> {
+        self.list_names(dir, "", usize::MAX)
+    }
+
+    /// Like [`Store::list`], but returns only the names.
+    pub(crate) fn list_names(
+        &self,
+        dir: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, Error> {
+        let objects = self.store.list(dir, after, limit).map_err(Error::store)?;
+        Ok(objects.into_iter().map(|object| object.name).collect())
     }
 
     /// Checks that a key is configured if and only if the timeline is encrypted. With a key,

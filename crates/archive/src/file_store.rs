@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etch_disk::fs::{Disk, File, Open, absent_as_none, read_all, sync_dir_above};
 
-use crate::Store;
+use crate::{Listed, Store};
 
 /// Stores each object as a file. Several processes may share the directory, including over NFS.
 pub struct FileStore {
@@ -113,13 +113,13 @@ impl Store for FileStore {
         names.iter().map(get).collect()
     }
 
-    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<Listed>> {
         let mut found = Vec::new();
         self.walk(dir, after, limit, &mut found).map_err(at(&self.root.join(dir)))?;
         if found.is_empty() {
             self.disk.list(&self.root).map_err(at(&self.root))?;
         }
-        Ok(found)
+        Ok(found.into_iter().map(|name| Listed { name, size: None }).collect())
     }
 
     fn directories(&self) -> io::Result<Vec<String>> {

@@ -1,5 +1,7 @@
 //! The names and contents of the archive's objects. See docs/internals/format.md.
 
+use std::ops::RangeInclusive;
+
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Entry, EntryType};
@@ -149,6 +151,15 @@ impl Timeline {
 
     pub(crate) fn segment(&self, first: u64) -> String {
         self.object("log", format_args!("{:015}/{first:020}", first / INDEXES_PER_DIRECTORY))
+    }
+
+    /// Returns the directories of the segments that begin at one of these indexes.
+    pub(crate) fn segment_dirs(
+        &self,
+        firsts: &RangeInclusive<u64>,
+    ) -> impl Iterator<Item = String> {
+        let [from, to] = [firsts.start(), firsts.end()].map(|first| first / INDEXES_PER_DIRECTORY);
+        (from..=to).map(|number| format!("{}/{number:015}", self.dir("log")))
     }
 
     pub(crate) fn database(&self, base: &Base) -> String {

@@ -5,6 +5,7 @@
 
 mod listing;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use etch_mutant::mutant;
@@ -50,6 +51,8 @@ pub struct Maintainer {
     /// The manifest of a base whose database is uploaded. It is written once the log is archived up
     /// to the base's index.
     pending: Option<Manifest>,
+    /// See [`Pruning::pruned_to`].
+    pruned_to: BTreeMap<u64, u64>,
     next_prune_ms: u64,
     next_check_ms: u64,
     /// Whether a new base is needed because the latest state may not be restorable from the newest
@@ -73,6 +76,7 @@ impl Maintainer {
             shared,
             listing: None,
             pending: None,
+            pruned_to: BTreeMap::new(),
             next_prune_ms: 0,
             has_written: false,
             ages: Ages::default(),
@@ -108,6 +112,8 @@ impl Maintainer {
         let is_stale = self.listing().is_none_or(|listing| now > listing.at_ms + max_age);
         let prunes = is_ours && self.settings.retention_ms > 0 && now >= self.next_prune_ms;
         if !is_ours {
+            // Another member prunes further meanwhile.
+            self.pruned_to.clear();
             self.shared.lock().figures.prune_failing_since_ms = None;
         }
         let may = |operation: Operation| now >= self.retries[operation as usize].0;
@@ -249,6 +255,7 @@ impl Maintainer {
         let (manifest, size) =
             self.archive.upload_base(member, &self.settings, current, &mut self.ages)?;
         member.note(Note::Uploaded(size));
+        self.shared.lock().base_index = manifest.base.index;
         (self.pending, self.needs_base) = (Some(manifest), false);
         Ok(())
     }
@@ -288,8 +295,11 @@ impl Maintainer {
             disk: self.settings.disk.clone(),
             path: self.settings.work_dir.join("tmp.archive-trial"),
         };
-        let mut watcher =
-            |_: Step<'_>| if member.is_stopping() { Err(Error::Interrupted) } else { Ok(()) };
+        // The estimate above knows only today's keys. A replay can pass through many more.
+        let mut watcher = |_: Step<'_>| match member.is_stopping() {
+            true => Err(Error::Interrupted),
+            false => member.check_memory().map_err(Error::of_member),
+        };
         let trial = self.archive.verify(&plan, member.unix_ms(), &at, &mut watcher)?.trial;
         member.note(Note::Trial(&trial));
         self.archive.record(timeline, &trial)?;
@@ -298,9 +308,9 @@ impl Maintainer {
     }
 
     fn prune(&mut self, member: &dyn Member, timeline: &Timeline) -> Result<(), Error> {
-        let Self { archive, settings, ages, shared, .. } = self;
+        let Self { archive, settings, ages, shared, pruned_to, .. } = self;
         shared.lock().figures.prune_failing_since_ms.get_or_insert(member.now_ms());
-        let deleted = Pruning { archive, member, settings, ages }.run(timeline)?;
+        let deleted = Pruning { archive, member, settings, ages, pruned_to }.run(timeline)?;
         shared.lock().figures.prune_failing_since_ms = None;
         self.next_prune_ms = member.now_ms() + PRUNE_INTERVAL_MS.min(self.settings.retention_ms);
         if deleted > 0 {

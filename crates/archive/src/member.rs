@@ -96,6 +96,8 @@ pub trait Member {
     /// Checks that the disk is not nearly full. A trial restore passes the size of its largest base
     /// as `trial_bytes`, to check for that much disk space and for enough memory for the keys.
     fn check_room(&self, trial_bytes: Option<u64>) -> anyhow::Result<()>;
+    /// Returns an error if the member is so near its memory limit that a trial restore must stop.
+    fn check_memory(&self) -> anyhow::Result<()>;
     /// Returns whether the member is shutting down, so that long operations must stop.
     fn is_stopping(&self) -> bool;
     /// Reports an event to the log and the metrics.
@@ -220,6 +222,9 @@ pub(crate) struct Inner {
     backlog_until_ms: u64,
     /// The timeline that is known to match this member's log, and the end of that timeline.
     pub current: Option<(Timeline, End)>,
+    /// The index of the last base that this member has uploaded. The base cannot be restored until
+    /// the log is archived up to this index.
+    pub base_index: u64,
     pub figures: Figures,
     outage: Option<Outage>,
 }

@@ -100,6 +100,8 @@ pub struct Range {
     pub timeline: Timeline,
     /// The timeline's bases, oldest first. Nothing can be restored without a base.
     pub bases: Vec<Base>,
+    /// The base that the pruning marker names. See [`Timeline::floor`].
+    pub(crate) floor: Option<Base>,
     /// The end of the timeline, or the error from reading it.
     pub end: Result<End, Error>,
 }
@@ -191,16 +193,12 @@ impl Archive {
     pub fn range(&self, timeline: &Timeline) -> Result<Range, Error> {
         match self.end(timeline) {
             Err(error) if !error.allows_fallback() => Err(error),
-            end => Ok(Range { timeline: timeline.clone(), bases: self.bases(timeline)?, end }),
+            end => {
+                let names = self.base_names(timeline)?;
+                let floor = names.floor();
+                Ok(Range { timeline: timeline.clone(), bases: names.complete, floor, end })
+            }
         }
-    }
-
-    /// Returns the oldest base whose following segments have not been pruned. An older base may
-    /// exist, because pruning can keep a verified base without its segments.
-    pub fn oldest_base(&self, timeline: &Timeline, bases: &[Base]) -> Result<Option<Base>, Error> {
-        let first = self.segments(timeline, 0, 1)?.pop();
-        let is_continued = |base: &&Base| first.is_none_or(|first| first <= base.index + 1);
-        Ok(bases.iter().find(is_continued).or(bases.last()).copied())
     }
 
     /// Returns the numbers of the timelines that have a base and no successor. There is one for
@@ -308,7 +306,7 @@ impl Archive {
             Until::Revision(revision) => {
                 // Prefer an earlier base. A base at exactly this revision may include later entries
                 // that changed no key, such as lease grants.
-                let oldest = self.oldest_base(&range.timeline, &bases)?;
+                let oldest = self.oldest_base(range)?;
                 let has_earlier = oldest.is_some_and(|base| base.revision < revision);
                 bases.retain(|base| base.revision <= revision - i64::from(has_earlier));
             }
@@ -408,6 +406,16 @@ fn reused(revision: i64, range: &Range, lineage: &[Range]) -> Option<String> {
     ))
 }
 
+/// Builds the error for a time after the `oldest` base, at which the log has not reached that base.
+/// The member that took the base may have been ahead of the member that timestamped the log.
+pub(crate) fn times_disagree(moment: Moment, oldest: &Base) -> Error {
+    Error::Ambiguous(format!(
+        "{} is ambiguous, because the times of the log and of the oldest base disagree; give rev:{} or a later revision",
+        moment.text(),
+        oldest.revision
+    ))
+}
+
 /// Builds the error for a moment that no timeline contains. `at` is the position in `lineage` of
 /// the newest range that begins before the moment.
 fn out_of_range(moment: Moment, lineage: &[Range], at: Option<usize>) -> Error {
@@ -420,13 +428,8 @@ fn out_of_range(moment: Moment, lineage: &[Range], at: Option<usize>) -> Error {
         ));
     };
     let range = &lineage[at];
-    // The member that took the oldest base may have been ahead of the member that timestamped the log.
     if matches!(moment, Moment::Time(_)) && moment.is_before(range.last()) {
-        return Error::Ambiguous(format!(
-            "{} is ambiguous, because the times of the log and of the oldest base disagree; give rev:{} or a later revision",
-            moment.text(),
-            range.bases[0].revision
-        ));
+        return times_disagree(moment, &range.bases[0]);
     }
     let next = lineage[..at].last();
     let moment = moment.text();

@@ -3,6 +3,8 @@
 //! Pruning deletes a base's manifest first, then its database, then its segments. An interruption
 //! therefore never leaves a base that cannot be replayed.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use etch_mutant::mutant;
 
@@ -31,6 +33,8 @@ pub(crate) struct Pruning<'a> {
     pub member: &'a dyn Member,
     pub settings: &'a Settings,
     pub ages: &'a mut Ages,
+    /// For each timeline's ID, the index before which this member has deleted all segments.
+    pub pruned_to: &'a mut BTreeMap<u64, u64>,
 }
 
 /// The bases of one timeline that pruning keeps.
@@ -176,14 +180,30 @@ impl Pruning<'_> {
             needed_bases.all(|base| !old.contains(base)),
             "invariant I17: a base that is verified or needed for a restore is pruned"
         );
+        let from = self.oldest_segment(range)?;
         let mut deleted =
             archive.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
         deleted += archive.delete(old.iter().map(|base| timeline.database(base)).collect())?;
         old.iter().for_each(|base| self.ages.forget(base));
-        deleted += archive.prune_segments(timeline, needed)?;
+        deleted += archive.prune_segments(timeline, from, needed)?;
+        self.pruned_to.insert(timeline.id, needed);
         unrecorded.as_ref().map(record).transpose()?;
-        let floors = names.floors.iter().filter(|old| kept.starts[0].is_none_or(|new| **old < new));
+        // Even a timeline without bases keeps its newest marker, at which the listings begin.
+        let newest = new_floor.or(names.floor());
+        let floors = names.floors.iter().filter(|old| Some(**old) < newest);
         Ok(deleted + archive.delete(floors.map(|floor| timeline.floor(floor)).collect())?)
+    }
+
+    /// Returns an index before which the timeline has no segment.
+    fn oldest_segment(&mut self, range: &Range) -> Result<u64, Error> {
+        let Range { timeline, bases, floor, .. } = range;
+        if let Some(known) = self.pruned_to.get(&timeline.id) {
+            return Ok(*known);
+        }
+        let start = self.archive.log_start(timeline, bases, *floor)?;
+        // This search passes delete markers, and must not stop the pruning if it is too slow.
+        let oldest = self.archive.oldest_leftover(timeline, start).unwrap_or(start);
+        Ok(*self.pruned_to.entry(timeline.id).or_insert(oldest))
     }
 
     fn prune_trials(
@@ -218,10 +238,14 @@ impl Pruning<'_> {
 }
 
 impl Archive {
-    /// Deletes the segments that begin before `needed`, oldest first.
-    fn prune_segments(&self, timeline: &Timeline, needed: u64) -> Result<usize, Error> {
+    /// Deletes the segments that begin at `next` or later, and before `needed`, oldest first.
+    fn prune_segments(
+        &self,
+        timeline: &Timeline,
+        mut next: u64,
+        needed: u64,
+    ) -> Result<usize, Error> {
         let mut deleted = 0;
-        let mut next = 0;
         loop {
             let mut page = self.segments(timeline, next, PAGE)?;
             page.retain(|first| *first < needed);
@@ -242,8 +266,7 @@ impl Archive {
         let mut deleted = 0;
         let mut after = String::new();
         loop {
-            let names =
-                self.store.list(&format!("{number:08}"), &after, PAGE).map_err(Error::store)?;
+            let names = self.list_names(&format!("{number:08}"), &after, PAGE)?;
             let Some(last) = names.last().cloned() else {
                 return marked.or_else(|_| create()).map(|_| deleted);
             };

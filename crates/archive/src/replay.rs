@@ -21,10 +21,10 @@ use crate::{Archive, Base, Error, Mark, Segment, Target, Timeline, format_time, 
 /// Entries that are applied at a time.
 const BATCH_ENTRIES: usize = 1000;
 /// The database is committed when the uncommitted changes reach this size.
-const COMMIT_BYTES: usize = 16 << 20;
+const COMMIT_BYTES: usize = 4 << 20;
 /// A compaction reads the whole file, so replayed compactions are deferred until the database has
-/// grown by half and by at least this many bytes.
-const COMPACTION_BYTES: u64 = 64 << 20;
+/// grown by half and by at least this many bytes. Until then, deleted keys stay in memory.
+const COMPACTION_BYTES: u64 = 8 << 20;
 const COMPACTION_KEYS: usize = 10_000;
 
 /// The location of the database file in which a state is rebuilt. An existing file is replaced.
@@ -300,7 +300,9 @@ impl Replay<'_> {
         if room == 0 {
             return Ok(false);
         }
-        if self.segment.as_ref().is_none_or(|segment| segment.last_mark().index <= index) {
+        // Free the memory of a finished segment before the next is read.
+        self.segment.take_if(|segment| segment.last_mark().index <= index);
+        if self.segment.is_none() {
             self.segment = self.segments.next(index + 1)?;
         }
         let Some(Segment { header, entries }) = &self.segment else {

@@ -3,26 +3,25 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use crate::catalog::{Fetched, PAGE};
 use crate::format::Fingerprint;
 use crate::{Archive, Error, Segment, Timeline};
 
-/// The maximum number, and the approximate maximum total size, of segments fetched at once.
+/// The maximum number of segments that are fetched at once.
 const AHEAD_MAX: usize = 32;
-const AHEAD_BYTES: usize = 16 << 20;
+/// The maximum total size of segments that are fetched at once. A segment that is larger, or whose
+/// size the listing lacks, is fetched alone.
+const AHEAD_BYTES: u64 = 16 << 20;
 
 /// A sequential reader of a timeline's segments.
 pub(crate) struct Segments<'a> {
     archive: &'a Archive,
     timeline: Timeline,
-    /// The first indexes of the segments that are listed but not yet fetched. `unlisted` is the
-    /// index at which the next listing starts.
-    listed: VecDeque<u64>,
+    /// The first indexes and sizes of the segments that are listed but not yet fetched. `unlisted`
+    /// is the index at which the next listing starts.
+    listed: VecDeque<(u64, Option<u64>)>,
     unlisted: Option<u64>,
     fetched: VecDeque<(u64, Fetched)>,
-    ahead: usize,
     /// The last index and the fingerprint of the previously read segment.
     previous: Option<(u64, Fingerprint)>,
 }
@@ -37,7 +36,6 @@ impl<'a> Segments<'a> {
             listed,
             unlisted: Some(first),
             fetched,
-            ahead: 2,
             previous: None,
         }
     }
@@ -75,19 +73,24 @@ impl<'a> Segments<'a> {
 
     fn fetch(&mut self, index: u64) -> Result<(), Error> {
         loop {
-            while self.listed.get(1).is_some_and(|second| *second <= index) {
+            while self.listed.get(1).is_some_and(|(second, _)| *second <= index) {
                 self.listed.pop_front();
             }
             let Some(from) = self.unlisted.filter(|_| self.listed.len() < 2) else { break };
-            let page = self.archive.segments(&self.timeline, from, PAGE)?;
-            self.unlisted = page.last().filter(|_| page.len() == PAGE).map(|last| last + 1);
+            let log = self.timeline.dir("log");
+            let page = self.archive.list_segments(&self.timeline, &log, from, PAGE)?;
+            self.unlisted = page.last().filter(|_| page.len() == PAGE).map(|(last, _)| last + 1);
             self.listed.extend(page);
         }
-        let firsts: Vec<u64> = self.listed.drain(..self.ahead.min(self.listed.len())).collect();
+        let mut bytes = 0_u64;
+        let fitting = self.listed.iter().take(AHEAD_MAX).take_while(|(_, size)| {
+            bytes = bytes.saturating_add(size.unwrap_or(u64::MAX));
+            bytes <= AHEAD_BYTES
+        });
+        let count = fitting.count().max(1).min(self.listed.len());
+        let firsts: Vec<u64> = self.listed.drain(..count).map(|(first, _)| first).collect();
         let names: Vec<String> = firsts.iter().map(|first| self.timeline.segment(*first)).collect();
         let objects = self.archive.get_each(&names)?;
-        let largest = objects.iter().flatten().flatten().map(Bytes::len).max().unwrap_or(0);
-        self.ahead = (AHEAD_BYTES / largest.max(1)).clamp(1, AHEAD_MAX);
         self.fetched.extend(firsts.into_iter().zip(objects));
         Ok(())
     }

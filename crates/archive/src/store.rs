@@ -5,6 +5,15 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Listed {
+    /// The object's full name.
+    pub name: String,
+    /// The object's size in bytes, if the listing has it. A directory would need a call for each file.
+    pub size: Option<u64>,
+}
+
 /// A store of named objects. Names are paths separated by `/`. A failed call may still have taken
 /// effect. A call that the store denies fails with [`io::ErrorKind::PermissionDenied`].
 pub trait Store {
@@ -16,10 +25,11 @@ pub trait Store {
     fn get(&self, names: &[String]) -> io::Result<Vec<Option<Bytes>>>;
 
     /// Lists up to `limit` objects below `dir`, at any depth, whose names sort after `after`.
-    /// Returns their full names, sorted.
-    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>>;
+    /// The result is sorted by name.
+    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<Listed>>;
 
     /// Returns the sorted names of the top-level directories, which may include empty directories.
+    /// Names that do not begin with `0` may be left out, because no timeline has such a name.
     fn directories(&self) -> io::Result<Vec<String>>;
 
     /// Deletes objects. A missing object is not an error.

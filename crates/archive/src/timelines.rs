@@ -61,10 +61,14 @@ impl Archive {
     pub fn timelines(&self) -> Result<Timelines, Error> {
         let mut found = Timelines::default();
         let mut numbers = BTreeSet::new();
-        for name in self.list_all(TIMELINES, "")? {
+        for name in self.list_all(TIMELINES)? {
             let Ok(number) = format::stem(&name).parse::<u32>() else { continue };
-            let kind = if name.ends_with(DELETED) { &mut found.deleted } else { &mut numbers };
-            kind.insert(number);
+            match name.strip_prefix(&Timeline::name_of(number)) {
+                Some("") => numbers.insert(number),
+                Some(DELETED) => found.deleted.insert(number),
+                // The object is another program's.
+                _ => continue,
+            };
         }
         // Also find timelines that have objects but no listed description. The description is
         // either lost or was written after the listing above.
@@ -107,7 +111,7 @@ impl Archive {
     /// timeline, because another program may name directories by date.
     fn has_objects(&self, dir: &str) -> Result<bool, Error> {
         for kind in ["base", "log"] {
-            if !self.store.list(&format!("{dir}/{kind}"), "", 1).map_err(Error::store)?.is_empty() {
+            if !self.list_names(&format!("{dir}/{kind}"), "", 1)?.is_empty() {
                 return Ok(true);
             }
         }
@@ -119,7 +123,7 @@ impl Archive {
     fn recover(&self, number: u32, mut lost: Error) -> Result<Timeline, Error> {
         mutant!(DescriptionDecides, return Err(lost));
         let is_denied = matches!(lost, Error::Denied(_));
-        for name in self.list_all(&format!("{number:08}/base"), "")?.iter().rev() {
+        for name in self.list_all(&format!("{number:08}/base"))?.iter().rev() {
             let Some(base) = Base::parse(name) else { continue };
             // Manifests of older releases hold only the timeline's ID. That is enough to restore
             // from the timeline, but not to continue it.

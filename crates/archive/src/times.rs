@@ -8,8 +8,9 @@ use etch_mutant::mutant;
 use crate::backlog::Backlog;
 use crate::clock::{DELAY_MAX_MS, JUMP_MIN_MS, Period, periods};
 use crate::format::{Header, Jump};
+use crate::moment::times_disagree;
 use crate::segments::Segments;
-use crate::{Archive, Base, Error, Mark, Range, Timeline, format_time};
+use crate::{Archive, Base, Error, Mark, Moment, Range, Timeline, format_time};
 
 const MAY_LACK_WRITES: &str = "this state may lack writes that were made before the time: the uploader had just \
     started, or was catching up or about to stop";
@@ -99,7 +100,7 @@ impl Archive {
     fn choices<'r>(&self, range: &'r Range, time_ms: u64) -> Result<Vec<Choice<'r>>, Error> {
         let (mut jumps, end_ms) = match &range.end {
             Ok(end) => (end.jumps.clone(), range.last().time_ms),
-            Err(_) => (self.search(&range.timeline, u64::MAX, |_| true)?.jumps, u64::MAX),
+            Err(_) => (self.search(range, u64::MAX, |_| true)?.jumps, u64::MAX),
         };
         mutant!(ClockJumpIgnored, jumps.clear());
         let periods = periods(&jumps, range.bases[0].index, end_ms);
@@ -149,8 +150,7 @@ impl Archive {
             mark.index <= period.after || mark.index <= period.last && mark.time_ms <= time_ms
         };
         let end = range.end.as_ref().map_or(u64::MAX, |_| range.last().index);
-        let Search { before, after, mut seen, .. } =
-            self.search(&range.timeline, end, is_before)?;
+        let Search { before, after, mut seen, .. } = self.search(range, end, is_before)?;
         seen.extend(range.end.iter().map(|end| (end.mark.index, end.mark.time_ms)));
         seen.retain(|index, _| *index > period.after.max(range.bases[0].index));
         check_order(seen.range(..=period.last).map(|(_, time_ms)| *time_ms), time_ms)?;
@@ -165,6 +165,15 @@ impl Archive {
         let Some(mark) = base.or(before).filter(|mark| mark.index >= range.bases[0].index) else {
             return Ok(None);
         };
+        // A verified base that is kept without its segments is no start for a replay to `mark`.
+        if base.is_none()
+            && range.floor.is_some_and(|floor| mark.index < floor.index)
+            && let Some(oldest) = self.oldest_base(range)?
+            && mark.index < oldest.index
+            && is_before(&oldest.mark())
+        {
+            return Err(times_disagree(Moment::Time(time_ms), &oldest));
+        }
         let is_continued = after.is_some_and(|next| next.first <= mark.index + 1);
         if !is_continued && mark.index < end.min(period.last) && mark.time_ms != time_ms {
             return Err(Error::Damaged(format!(
@@ -177,7 +186,7 @@ impl Archive {
         }
         match after.filter(|next| next.is_untimed) {
             Some(next) if time_ms > mark.time_ms + JUMP_MIN_MS => {
-                self.before_backlog(&range.timeline, end, mark, next).map(Some)
+                self.before_backlog(range, end, mark, next).map(Some)
             }
             // The uploader was running shortly before the time, but may have been catching up.
             late => {
@@ -191,7 +200,7 @@ impl Archive {
     /// the last index of the timeline.
     fn before_backlog(
         &self,
-        timeline: &Timeline,
+        range: &Range,
         end: u64,
         mark: Mark,
         next: Next,
@@ -202,7 +211,7 @@ impl Archive {
                 mark.revision
             ))
         };
-        let segments = Segments::new(self, timeline, next.segment);
+        let segments = Segments::new(self, &range.timeline, next.segment);
         let backlog = match Backlog::read(segments, mark, next.first) {
             Err(error) if error.allows_fallback() => {
                 return Err(ambiguous(&format!("give a revision, because {error}")));
@@ -213,7 +222,7 @@ impl Archive {
             Some(backlog.last)
         } else if backlog.may_change_keys {
             // If a segment was cut at its size limit, its last mark repeats the previous revision.
-            let found = self.search(timeline, end, |other| other.revision <= mark.revision)?;
+            let found = self.search(range, end, |other| other.revision <= mark.revision)?;
             Some(found.after.ok_or_else(|| ambiguous("give a revision, or latest"))?.mark)
         } else {
             None
@@ -226,11 +235,11 @@ impl Archive {
     /// the raft index `high`. Skips unreadable segments.
     fn search(
         &self,
-        timeline: &Timeline,
+        Range { timeline, bases, floor, .. }: &Range,
         mut high: u64,
         is_before: impl Fn(&Mark) -> bool,
     ) -> Result<Search, Error> {
-        let mut low = 1;
+        let mut low = self.log_start(timeline, bases, *floor)?.max(1);
         let mut found = Search::default();
         while low <= high {
             let middle = low + (high - low) / 2;

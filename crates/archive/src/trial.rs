@@ -70,7 +70,7 @@ impl Archive {
         let refused = |why: &str| Error::Refused(why.into());
         let newest = *bases.last().ok_or_else(|| refused("the timeline has no base yet"))?;
         findings.retain(&bases);
-        let oldest = self.oldest_base(timeline, &bases)?;
+        let oldest = self.oldest_of(timeline, &bases, floor)?;
         bases.retain(|base| Some(*base) >= oldest);
         if scope == Scope::Accept {
             if !findings.is_suspect(&newest) {

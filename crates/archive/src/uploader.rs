@@ -66,6 +66,8 @@ pub struct Uploader {
     listed_ms: Option<u64>,
     /// When the end of the archive was last read.
     checked_ms: u64,
+    /// When the last attempt to upload a segment began.
+    attempted_ms: u64,
     next_upload_ms: u64,
     next_contest_ms: u64,
     /// The member's applied index at the first call of `step`.
@@ -89,6 +91,7 @@ impl Uploader {
             draft: Draft::default(),
             listed_ms: None,
             checked_ms: 0,
+            attempted_ms: 0,
             next_upload_ms: 0,
             next_contest_ms: 0,
             started_at: None,
@@ -188,7 +191,12 @@ impl Uploader {
     fn due_ms(&self) -> Option<u64> {
         let since = self.shared.waiting_since_ms()?;
         let has_timeline = self.shared.lock().current.is_some();
+        let base_index = self.shared.lock().base_index;
+        let has_pending_base = self.shared.figures().archived < base_index;
         Some(match has_timeline {
+            true if self.is_uploader() && has_pending_base => {
+                self.next_upload_ms.min(self.attempted_ms + PAUSE_MIN_MS)
+            }
             true if self.is_uploader() => self.next_upload_ms,
             true => (since + self.settings.interval_ms + TAKEOVER_MS)
                 .max(self.checked_ms + STANDBY_POLL_MS),
@@ -226,6 +234,7 @@ impl Uploader {
         is_last: bool,
     ) -> Result<(), Error> {
         let began = member.now_ms();
+        self.attempted_ms = began;
         let position = self.shared.mark(member);
         let first = end.mark.index + 1;
         if position.index < first {

@@ -137,7 +137,7 @@ impl Maintainer {
     ) -> Result<(), Error> {
         let bases = &names.complete;
         let findings = Findings::of(trials);
-        let oldest = self.archive.oldest_base(timeline, bases)?;
+        let oldest = self.archive.oldest_of(timeline, bases, names.floor())?;
         let foreign = self.count_foreign(timeline)?;
         let holes =
             || findings.holes.iter().map(|hole| hole.to).filter(|to| Some(*to) > names.floor());

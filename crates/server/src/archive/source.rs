@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use etch_archive::{Error, Note, Operation, Reason, Timeline, Trial};
 use etch_disk::backend::{Backend as _, Snapshot};
 use etch_member::Member;
@@ -31,6 +31,9 @@ const TRIAL_BYTES: u64 = 48 << 20;
 const TRIAL_BYTES_PER_KEY: u64 = 250;
 /// The estimated index memory that a trial restore needs for each stored revision.
 const TRIAL_BYTES_PER_REVISION: u64 = 40;
+/// The advice for a member that lacks the memory for a trial restore.
+const VERIFY_ELSEWHERE: &str =
+    "run `etch archive verify` on another machine, and give --archive-verify-interval=0";
 
 /// An archive thread's weak handle to the member, which does not keep the member's files open.
 pub(super) struct MemberHandle<'a> {
@@ -162,11 +165,18 @@ impl etch_archive::Member for MemberHandle<'_> {
         let available = memory::available(self.context.memory_limit);
         if available > 0 && server.memory.used() + needed > available / 4 * 3 {
             return Err(anyhow!(
-                "a trial restore needs about {} of memory, which this member cannot spare; run `etch archive verify` on \
-                 another machine, and give --archive-verify-interval=0",
+                "a trial restore needs about {} of memory, which this member cannot spare; {VERIFY_ELSEWHERE}",
                 etch_gotext::size(needed)
             ));
         }
+        Ok(())
+    }
+
+    fn check_memory(&self) -> anyhow::Result<()> {
+        ensure!(
+            !self.context.server.upgrade().is_some_and(|server| server.memory.is_near()),
+            "the trial restore has stopped, because the member is near its memory limit; {VERIFY_ELSEWHERE}"
+        );
         Ok(())
     }
 

@@ -390,9 +390,7 @@ impl World {
 }
 
 fn oldest_base(archive: &Archive, range: &Range) -> Base {
-    let oldest =
-        archive.oldest_base(&range.timeline, &range.bases).expect("this store never fails");
-    oldest.expect("the range has a base")
+    archive.oldest_base(range).expect("this store never fails").expect("the range has a base")
 }
 
 fn is_verified(archive: &Archive, range: &Range) -> bool {

@@ -150,6 +150,10 @@ impl Member for Restored {
         Ok(())
     }
 
+    fn check_memory(&self) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     fn is_stopping(&self) -> bool {
         false
     }

@@ -293,6 +293,10 @@ impl Member for ArchivingMember {
         Ok(())
     }
 
+    fn check_memory(&self) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     fn is_stopping(&self) -> bool {
         self.member(|_| ()).is_none()
     }

@@ -7,7 +7,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use etch_archive::{Member as _, Store};
+use etch_archive::{Listed, Member as _, Store};
 
 use super::ArchivingMember;
 use crate::rng::Rng;
@@ -67,12 +67,16 @@ impl Store for Objects {
         Ok(names.iter().map(|name| self.0.borrow().get(name).cloned()).collect())
     }
 
-    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<Listed>> {
         let objects = self.0.borrow();
         let dir = format!("{dir}/");
-        let names = objects.range::<str, _>((Excluded(after.max(&dir)), Unbounded));
-        let names = names.map(|(name, _)| name).take_while(|name| name.starts_with(&dir));
-        Ok(names.take(limit).cloned().collect())
+        let later = objects.range::<str, _>((Excluded(after.max(&dir)), Unbounded));
+        let found = later.take_while(|(name, _)| name.starts_with(&dir)).take(limit);
+        let listed = |(name, object): (&String, &Bytes)| Listed {
+            name: name.clone(),
+            size: Some(object.len() as u64),
+        };
+        Ok(found.map(listed).collect())
     }
 
     fn directories(&self) -> io::Result<Vec<String>> {
@@ -161,7 +165,7 @@ impl Store for Faulty {
         self.request(move |objects| objects.get(&names))
     }
 
-    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<Listed>> {
         let dir = dir.to_owned();
         let after = after.to_owned();
         self.request(move |objects| objects.list(&dir, &after, limit))

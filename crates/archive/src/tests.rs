@@ -1,0 +1,162 @@
+//! Tests of what listings and fetches cost a bucket with versioning.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::rc::Rc;
+
+use bytes::Bytes;
+use serde_json::{from_value, json};
+
+use crate::segments::Segments;
+use crate::{Archive, Base, Codec, Listed, Store, Timeline};
+
+/// The number of entries in each segment of [`aged`].
+const ENTRIES: u64 = 10_000;
+
+#[derive(Default)]
+struct Bucket {
+    /// `None` is a delete marker.
+    objects: BTreeMap<String, Option<Bytes>>,
+    /// The most delete markers that one listing has passed.
+    passed: usize,
+    /// The number of objects in each fetch.
+    fetches: Vec<usize>,
+}
+
+impl Store for Rc<RefCell<Bucket>> {
+    fn create(&self, name: &str, content: Bytes) -> io::Result<bool> {
+        Ok(self.borrow_mut().objects.insert(name.into(), Some(content)).is_none())
+    }
+
+    fn get(&self, names: &[String]) -> io::Result<Vec<Option<Bytes>>> {
+        self.borrow_mut().fetches.push(names.len());
+        Ok(names.iter().map(|name| self.borrow().objects.get(name)?.clone()).collect())
+    }
+
+    fn list(&self, dir: &str, after: &str, limit: usize) -> io::Result<Vec<Listed>> {
+        let bucket = &mut *self.borrow_mut();
+        let mut found = Vec::new();
+        let mut passed = 0;
+        for (name, object) in &bucket.objects {
+            if name.starts_with(&format!("{dir}/")) && name.as_str() > after && found.len() < limit
+            {
+                passed += usize::from(object.is_none());
+                let size = object.as_ref().map(|object| object.len() as u64);
+                found.extend(size.map(|_| Listed { name: name.clone(), size }));
+            }
+        }
+        bucket.passed = bucket.passed.max(passed);
+        Ok(found)
+    }
+
+    fn directories(&self) -> io::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    fn delete(&self, names: &[String]) -> io::Result<()> {
+        self.borrow_mut().objects.extend(names.iter().map(|name| (name.clone(), None)));
+        Ok(())
+    }
+
+    fn upload(&self, _: &str, _: &mut dyn Read, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn download(&self, _: &str) -> io::Result<Option<Box<dyn Read + '_>>> {
+        Ok(None)
+    }
+}
+
+fn empty() -> (Rc<RefCell<Bucket>>, Archive, Timeline) {
+    let bucket = Rc::<RefCell<Bucket>>::default();
+    let timeline = from_value(json!({
+        "format": 1, "number": 1, "id": 1, "cluster": 1, "owns_parent": false, "reason": "first",
+        "is_encrypted": false, "start": {"index": 0, "revision": 1, "time_ms": 0},
+        "fingerprint": {"from": 0, "sha256": ""}, "uploader": 1,
+    }));
+    (Rc::clone(&bucket), Archive::new(Box::new(bucket), Codec::unencrypted()), timeline.unwrap())
+}
+
+/// Returns the base that was taken within the segment `number` of [`aged`].
+fn base(number: u64) -> Base {
+    Base { index: number * ENTRIES + 5, time_ms: 0, revision: 1, member: 1 }
+}
+
+/// Builds a timeline of 1,000 segments, of which the first `pruned` are deleted. It has bases in
+/// these segments, and its pruning marker names the base in segment 900.
+fn aged(pruned: u64, bases: &[u64]) -> (Rc<RefCell<Bucket>>, Archive, Timeline) {
+    let (bucket, archive, timeline) = empty();
+    let segment =
+        |number| (timeline.segment(number * ENTRIES + 1), (number >= pruned).then(Bytes::new));
+    bucket.borrow_mut().objects.extend((0..1000).map(segment));
+    for number in bases {
+        let manifest = json!({
+            "timeline": 1, "base": base(*number), "size": 0, "sha256": "", "digest": "",
+            "segment": number * ENTRIES + 1, "log_bytes": 0, "min_lease_ttl": 1,
+            "persist_checkpoints": false, "max_learners": 1,
+        });
+        archive.put(&timeline.manifest(&base(*number)), &manifest).unwrap();
+    }
+    bucket.create(&timeline.floor(&base(900)), Bytes::new()).unwrap();
+    (bucket, archive, timeline)
+}
+
+#[test]
+fn the_oldest_base_is_found_without_passing_old_delete_markers() {
+    for (why, pruned, bases, oldest) in [
+        ("the marker's base", 900, &[900, 950][..], Some(900)),
+        ("a verified base with its segments", 300, &[300, 900, 950], Some(300)),
+        ("a verified base without its segments", 900, &[300, 900, 950], Some(900)),
+        ("the marker's base has vanished", 900, &[950], Some(950)),
+        ("the marker's first segment has vanished", 901, &[900, 950], Some(950)),
+    ] {
+        let (bucket, archive, timeline) = aged(pruned, bases);
+        let range = archive.range(&timeline).unwrap();
+        assert_eq!(archive.oldest_base(&range).unwrap(), oldest.map(base), "{why}");
+        assert!(bucket.borrow().passed < 50, "{why}: {} markers", bucket.borrow().passed);
+    }
+}
+
+#[test]
+fn a_completely_pruned_timeline_is_not_listed_from_its_start() {
+    let (bucket, archive, timeline) = aged(1000, &[]);
+    let range = archive.range(&timeline).unwrap();
+    assert!(range.end.is_ok() && archive.oldest_base(&range).unwrap().is_none());
+    assert!(bucket.borrow().passed < 150, "{} markers", bucket.borrow().passed);
+}
+
+#[test]
+fn the_segments_of_an_interrupted_pruning_are_found() {
+    let (bucket, archive, timeline) = aged(555, &[900]);
+    assert_eq!(archive.oldest_leftover(&timeline, 900 * ENTRIES + 1), Ok(555 * ENTRIES + 1));
+    assert!(bucket.borrow().passed < 50, "{} markers", bucket.borrow().passed);
+}
+
+#[test]
+fn a_fetch_is_bounded_by_the_listed_sizes() {
+    let object = Bytes::from(vec![0; 20 << 20]);
+    let (bucket, archive, timeline) = empty();
+    let sizes = [[100; 34].as_slice(), &[6 << 20; 5], &[20 << 20, 100]].concat();
+    for (first, size) in (1..).zip(&sizes) {
+        bucket.create(&timeline.segment(first), object.slice(..*size)).unwrap();
+    }
+    let mut segments = Segments::new(&archive, &timeline, 1);
+    for index in 1..=sizes.len() as u64 {
+        assert!(segments.next(index).is_err(), "zeros are no segment");
+    }
+    assert_eq!(bucket.borrow().fetches, [32, 4, 2, 1, 1, 1]);
+}
+
+#[test]
+fn foreign_objects_are_neither_timelines_nor_trials() {
+    let (bucket, archive, timeline) = empty();
+    archive.create_timeline(&timeline).unwrap();
+    for name in ["timelines/2027.txt", "timelines/00000002.bak", "00000001/verified/1.tar"] {
+        bucket.create(name, Bytes::new()).unwrap();
+    }
+    let timelines = archive.timelines().unwrap();
+    assert_eq!((timelines.last, timelines.problems().count()), (1, 0));
+    assert!(archive.trials(&timeline).unwrap().is_empty());
+    assert_eq!(bucket.borrow().fetches, [1, 0]);
+}
