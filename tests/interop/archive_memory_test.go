@@ -120,3 +120,18 @@ func TestArchiveWithinMemoryLimit(t *testing.T) {
 		})
 	}
 }
+
+// The member has no keys when it estimates the memory for the trial restore, but the replay passes through many.
+func TestArchiveTrialStopsNearMemoryLimit(t *testing.T) {
+	skipUnlessNightly(t, "it measures memory")
+	t.Parallel()
+	a := archiveInDirectory(t)
+	s := a.startServer(t, "--unsafe-no-fsync")
+	a.await(t, "the first trial restore", func(l archivedTimeline) bool { return l.Trial != nil })
+	load := archiveLoad{rounds: 1, writers: 4, requests: 2200, putsPerRequest: 100}
+	a.reaches(t, load.write(t, newClient(t, s)))
+	s.Args = append(s.Args, "--memory-limit=224MiB", "--archive-verify-interval=1s")
+	s.Restart(t, syscall.SIGTERM)
+	s.says(t, "the trial restore has stopped, because the member is near its memory limit")
+	putAll(t, newClient(t, s), "key=value")
+}
