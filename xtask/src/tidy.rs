@@ -221,7 +221,7 @@ pub fn run(root: &Path) -> anyhow::Result<()> {
     }
     check_dependencies(root, &mut found)?;
     check_release(root, &files, &mut found)?;
-    check_arrows(root, &mut found)?;
+    check_manifests(root, &mut found)?;
     check_invariants(root, &files, &mut found)?;
     if found.is_empty() {
         println!("tidy: {} files, all in order", files.len());
@@ -357,8 +357,9 @@ fn check_examples(name: &str, text: &str, found: &mut Vec<String>) {
     }
 }
 
-/// Checks that each `Cargo.toml` depends only on the workspace crates that [`ARROWS`] allows.
-fn check_arrows(root: &Path, found: &mut Vec<String>) -> anyhow::Result<()> {
+/// Checks that each `Cargo.toml` depends only on the workspace crates that [`ARROWS`] allows, and
+/// that each packaged crate has the licence.
+fn check_manifests(root: &Path, found: &mut Vec<String>) -> anyhow::Result<()> {
     for entry in [list(&root.join("crates"))?, list(&root.join("tests"))?].concat() {
         let manifest = entry.join("Cargo.toml");
         let Ok(text) = fs::read_to_string(&manifest) else { continue };
@@ -367,6 +368,10 @@ fn check_arrows(root: &Path, found: &mut Vec<String>) -> anyhow::Result<()> {
             found.push(format!("{krate}: not in tidy's map of arrows"));
             continue;
         };
+        let is_packaged = !text.lines().any(|line| line == "publish = false");
+        if is_packaged && fs::metadata(entry.join("LICENSE")).is_err() {
+            found.push(format!("{krate}: a packaged crate needs a link to ../../LICENSE"));
+        }
         let normal = text.split("[dev-dependencies]").next().unwrap_or(&text);
         for line in normal.lines().filter(|l| l.starts_with("etch-")) {
             let used = line.trim_start_matches("etch-");
