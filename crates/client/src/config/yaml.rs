@@ -80,7 +80,9 @@ impl Config {
     /// # Ok::<(), etch_client::Error>(())
     /// ```
     pub fn from_yaml(text: &str) -> Result<Config> {
-        let file: Option<File> = serde_saphyr::from_str(text)
+        // A snippet would show the lines around a mistake, which can have the password.
+        let options = serde_saphyr::options! { with_snippet: false };
+        let file: Option<File> = serde_saphyr::from_str_with_options(text, options)
             .map_err(|e| Error::Invalid(format!("the configuration is no valid YAML: {e}")))?;
         let mut file = file.unwrap_or_default();
         let mut config = Config::new(std::mem::take(&mut file.endpoints));
@@ -216,6 +218,15 @@ server-name: s
             let text = format!("dial-timeout:\n- &a0 {{k: v}}\n{items}");
             let error = Config::from_yaml(&text).expect_err(link).to_string();
             assert!(error.contains("no valid YAML"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_mistake_near_the_password_does_not_print_the_password() {
+        for mistake in ["dial-timeout: [2s", "max-unary-retries: many", "username: b", "tokn: x"] {
+            let text = format!("username: a\npassword: hunter2\n{mistake}\n");
+            let error = Config::from_yaml(&text).expect_err(mistake).to_string();
+            assert!(error.contains("line") && !error.contains("hunter2"), "{error}");
         }
     }
 
