@@ -220,6 +220,12 @@ impl Stm {
 
     /// Reads the keys that were not read yet, in one request.
     async fn fetch(&self, keys: &[Bytes]) -> Result<()> {
+        while !self.try_fetch(keys).await? {}
+        Ok(())
+    }
+
+    /// Returns false if a concurrent read has meanwhile chosen another revision for the transaction.
+    async fn try_fetch(&self, keys: &[Bytes]) -> Result<bool> {
         let mut wanted = Vec::new();
         let base = {
             let mut state = self.lock();
@@ -238,7 +244,7 @@ impl Stm {
             state.base
         };
         if wanted.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
         let asked = self.ask(&wanted, base, true).await;
         let answer = match asked {
@@ -247,10 +253,13 @@ impl Stm {
             other => other?,
         };
         let mut state = self.lock();
+        if state.base != base && state.base != answer.revision() {
+            return Ok(false);
+        }
         for (key, read) in wanted.into_iter().zip(reads(&answer)) {
             state.note(key, read?, self.one_revision());
         }
-        Ok(())
+        Ok(true)
     }
 
     async fn ask(&self, keys: &[Bytes], base: i64, local: bool) -> Result<pb::TxnResponse> {
@@ -294,7 +303,8 @@ impl State {
         if self.base == 0 && one_revision {
             self.base = read.at;
         }
-        self.reads.insert(key, read);
+        // Of concurrent reads of one key, the first counts.
+        self.reads.entry(key).or_insert(read);
     }
 
     /// The comparisons that guard the commit.

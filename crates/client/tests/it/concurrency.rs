@@ -477,3 +477,33 @@ fn a_transaction_s_error_writes_nothing_and_its_own_writes_are_read() {
         assert_eq!(client.get("a").await.expect("get").count, 0);
     });
 }
+
+#[test]
+fn concurrent_reads_of_a_transaction_see_one_revision() {
+    run(async {
+        // The server's revision grows with each call, and each value is the revision that was read.
+        let server = Mock::start(async |mut call| {
+            let request: pb::TxnRequest = call.next().await.expect("a request");
+            let revision = 10 + call.number as i64;
+            let read = |op: pb::RequestOp| {
+                let Some(pb::request_op::Request::RequestRange(range)) = op.request else {
+                    panic!("no read");
+                };
+                let at = if range.revision > 0 { range.revision } else { revision };
+                let kv =
+                    etch_client::KeyValue { value: at.to_string().into(), ..Default::default() };
+                let range = pb::RangeResponse { kvs: vec![kv], ..Default::default() };
+                pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(range)) }
+            };
+            let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+            let responses = request.success.into_iter().map(read).collect();
+            call.say(&pb::TxnResponse { header, succeeded: true, responses });
+            call.end(0, "");
+        })
+        .await;
+        let client = crate::common::client(&server.endpoint).await;
+        let both = |tx: Stm| async move { tokio::try_join!(tx.get("a"), tx.get("b")) };
+        let ((a, b), _) = client.stm().run(both).await.expect("committed");
+        assert_eq!(a, b);
+    });
+}
