@@ -27,13 +27,13 @@ async fn main() -> etch_client::Result<()> {
     let mut printer = Printer::default();
 
     let slow = Session::new(&client).ttl(5).await?;
-    let stale = Mutex::new(&slow, "example/printer").lock().await?;
+    let stale = Mutex::exclusive(&slow, "example/printer").lock().await?;
     let stale_number = stale.fencing();
     // The first holder pauses, and its lease expires. A revocation simulates that.
     client.lease_revoke(slow.lease()).await?;
 
     let session = Session::new(&client).ttl(5).await?;
-    let guard = Mutex::new(&session, "example/printer").lock().await?;
+    let guard = Mutex::exclusive(&session, "example/printer").lock().await?;
     let printed = printer.print("the second holder's page", guard.fencing());
     printed.map_err(Error::Invalid)?;
 

@@ -26,6 +26,14 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Dropping a future or stream that the client has returned cancels the call, on the server too.
 ///
+/// Any runtime can use the client, but **the runtime that has called [`Client::connect`] must keep
+/// running**. That runtime drives the connections, watches and lease renewals, and releases dropped
+/// locks. A current-thread runtime runs only during `block_on`.
+///
+/// A restore can give the cluster a new ID. The client takes the new ID from an endpoint that has
+/// answered with the old ID. Calls then continue, but all sessions, lease renewals and watches from
+/// before end with [`Error::ClusterMismatch`], because a restored lease may have lost its lock.
+///
 /// ```
 /// use etch_client::Client;
 ///
@@ -71,7 +79,8 @@ impl Client {
     }
 
     /// Creates a client for etch's own programs. If no endpoint is reachable, calls fail with
-    /// `Error::Unreachable`, which has a `DialFault` for each endpoint.
+    /// `Error::Unreachable`, which has a `DialFault` for each endpoint. A timeout is always
+    /// `Error::Deadline`, and the client never takes a new cluster ID.
     #[doc(hidden)]
     pub async fn connect_typed(config: Config, route: Route) -> Result<Client> {
         Client::open_boxed(config, route, true).await
@@ -80,10 +89,11 @@ impl Client {
     /// Boxes the future of `open`, so that the client's tasks are compiled only once. The body of
     /// an `async fn` is otherwise compiled in each crate that awaits it.
     fn open_boxed(
-        config: Config,
+        mut config: Config,
         route: Route,
         is_typed: bool,
     ) -> BoxFuture<'static, Result<Client>> {
+        config.limit_durations();
         let dialer = Dialer::new(&config, route, is_typed);
         Box::pin(Client::open(config, dialer))
     }
@@ -105,7 +115,7 @@ impl Client {
         }
         let interval = client.core.config.auto_sync_interval;
         if !interval.is_zero() {
-            tokio::spawn(auto_sync(Arc::downgrade(&client.core), interval));
+            client.core.runtime.spawn(auto_sync(Arc::downgrade(&client.core), interval));
         }
         Ok(client)
     }
@@ -130,6 +140,12 @@ impl Client {
     #[must_use]
     pub fn with_require_leader(&self) -> Client {
         self.with_options(self.options.clone().require_leader(true))
+    }
+
+    /// Returns a clone of the client whose reads and watches leave a member that is cut off from the
+    /// cluster. Such a member delays reads, and has no events.
+    pub(crate) fn seeking_leader(&self) -> Client {
+        self.with_options(CallOptions { seeks_leader: true, ..self.options.clone() })
     }
 
     /// Returns a clone of the client whose snapshots skip damaged keys, and contain only the newest
@@ -219,12 +235,8 @@ impl Client {
     async fn log_in(&self) -> Result<()> {
         let options = CallOptions::default();
         let asking = self.core.renew_token(&options, 0);
-        let limit = self.core.config.dial_timeout;
-        if limit.is_zero() {
-            return asking.await.map(|_| ());
-        }
-        let late = Err(Error::Deadline { sent: true });
-        tokio::time::timeout(limit, asking).await.unwrap_or(late).map(|_| ())
+        let limit = Some(self.core.config.dial_timeout).filter(|limit| !limit.is_zero());
+        self.core.within(limit, asking).await.map(|_| ())
     }
 
     async fn check_versions(&self) -> Result<()> {

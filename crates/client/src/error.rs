@@ -33,7 +33,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     /// The server has returned an error, or a message exceeds a size limit of the [`Config`](crate::Config).
     Refused(Refusal),
-    /// No endpoint was reached within the dial timeout, or none serves clients. The request was not processed.
+    /// No endpoint was reached within the dial timeout or the call's timeout, or none serves clients.
+    /// The request was not processed.
     NoEndpoint(String),
     /// The call has timed out.
     Deadline {
@@ -45,11 +46,12 @@ pub enum Error {
     Unknown(String),
     /// The client was closed.
     Closed,
-    /// The response has a different cluster ID than the first response that this client received.
+    /// An endpoint belongs to another cluster. Sessions, lease renewals and watches also end with this
+    /// error when their cluster gets a new ID: see [`Client`](crate::Client).
     ClusterMismatch {
-        /// The cluster ID in the first response.
+        /// The cluster ID in earlier responses.
         expected: u64,
-        /// The cluster ID in this response.
+        /// The other cluster ID.
         found: u64,
     },
     /// The history that a watch needs was compacted.
@@ -65,7 +67,7 @@ pub enum Error {
     Invalid(String),
     /// `reject_old_cluster` is set, and the cluster has this older version.
     OldCluster(String),
-    /// Another session holds the lock, or a barrier is held or full.
+    /// Another session or task holds the lock, or a barrier is held or full.
     Locked,
     /// The election has no leader, or this candidate is not the leader.
     NotLeading,

@@ -78,10 +78,12 @@ mod net;
 mod ordering;
 pub mod recipes;
 mod snapshot;
+mod sync_stream;
 mod waiter;
 mod watch;
 
 pub use crate::bytes::IntoBytes;
+pub use ::bytes::Bytes;
 pub use auth::{KeySpan, PermissionType};
 pub use call::CallOptions;
 pub use client::Client;

@@ -9,10 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::Client;
 use crate::error::{Error, EtcdError, Result};
-use crate::header::HasHeader;
 use crate::kv::{BoxStream, Op, delete, put};
-use crate::watch::WatchStream;
-use crate::{Event, EventType};
+use crate::mirror::{PrefixStream, PrefixUpdate};
+use crate::{Code, Event, EventType};
 
 /// Where a service can be reached.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -95,7 +94,7 @@ impl Manager {
         if target.is_empty() {
             return Err(Error::Invalid("a service needs a name".into()));
         }
-        Ok(Manager { client: client.clone(), prefix: target + "/" })
+        Ok(Manager { client: client.seeking_leader(), prefix: target + "/" })
     }
 
     /// Adds or replaces an endpoint. With a lease other than zero, it is removed when that lease ends.
@@ -139,13 +138,8 @@ impl Manager {
 
     /// Lists the endpoints. Values in another format are skipped.
     pub async fn list(&self) -> Result<BTreeMap<String, Endpoint>> {
-        self.read().await.map(|(endpoints, _)| endpoints)
-    }
-
-    async fn read(&self) -> Result<(BTreeMap<String, Endpoint>, i64)> {
         let read = self.client.get(&self.prefix).prefix().await?;
-        let revision = read.revision();
-        Ok((read.kvs.iter().filter_map(endpoint_of).collect(), revision))
+        Ok(read.kvs.iter().filter_map(endpoint_of).collect())
     }
 
     /// Streams the changes from a revision, or from now on.
@@ -156,7 +150,9 @@ impl Manager {
         ))
     }
 
-    /// Streams the whole set of endpoints, now and after each change. It continues after a compaction.
+    /// Streams the whole set of endpoints, now and after each change. It continues after a
+    /// compaction, a restore or an outage, as [`Client::follow_prefix`] does. It ends with an error that
+    /// no retry can cure, such as a missing permission, and only logs other errors.
     ///
     /// ```
     /// use etch_client::naming::{Endpoint, Manager};
@@ -174,19 +170,20 @@ impl Manager {
     /// # Ok(()) }
     /// ```
     pub fn resolve(&self) -> BoxStream<Result<BTreeMap<String, Endpoint>>> {
-        let resolver = Resolver { manager: self.clone(), endpoints: BTreeMap::new(), watch: None };
-        Box::pin(futures_util::stream::unfold(Some(resolver), |resolver| async {
-            let mut resolver = resolver?;
-            match resolver.next().await {
-                Ok(()) => Some((Ok(resolver.endpoints.clone()), Some(resolver))),
-                Err(error) => Some((Err(error), None)),
-            }
+        let resolver = Resolver {
+            client: self.client.clone(),
+            updates: self.client.follow_prefix(&self.prefix),
+            endpoints: BTreeMap::new(),
+        };
+        Box::pin(futures_util::stream::try_unfold(resolver, |mut resolver| async {
+            resolver.next().await?;
+            Ok(Some((resolver.endpoints.clone(), resolver)))
         }))
     }
 
-    /// Keeps the endpoints of `client` equal to the addresses of this service, until the watch
-    /// fails or the client is closed. While the service has no endpoints, the client keeps its
-    /// previous endpoints.
+    /// Keeps the endpoints of `client` equal to the addresses of this service, until
+    /// [`Manager::resolve`] ends or the client is closed. While the service has no endpoints, the client
+    /// keeps its previous endpoints.
     pub async fn follow(&self, client: &Client) -> Result<()> {
         let mut sets = self.resolve();
         while let Some(endpoints) = sets.next().await {
@@ -205,42 +202,54 @@ impl Manager {
 }
 
 struct Resolver {
-    manager: Manager,
+    client: Client,
+    updates: PrefixStream,
     endpoints: BTreeMap<String, Endpoint>,
-    watch: Option<WatchStream>,
 }
 
 impl Resolver {
-    /// Updates `self.endpoints`: reads them if no watch is running, and otherwise waits for the
-    /// next change.
+    /// Waits until `self.endpoints` has been read or has changed.
     async fn next(&mut self) -> Result<()> {
         loop {
-            let Some(watch) = &mut self.watch else {
-                let (endpoints, revision) = self.manager.read().await?;
-                let watch = self.manager.client.watch(&self.manager.prefix).prefix();
-                self.watch = Some(watch.rev(revision + 1).await?);
-                self.endpoints = endpoints;
-                return Ok(());
-            };
-            let events = match watch.next().await.unwrap_or(Err(Error::Closed)) {
-                Ok(response) => response.events,
-                Err(error) if error.is(EtcdError::Compacted) => {
-                    self.watch = None;
-                    continue;
+            match self.updates.next().await.unwrap_or(Err(Error::Closed)) {
+                Ok(PrefixUpdate::State(kvs)) => {
+                    self.endpoints = kvs.iter().filter_map(endpoint_of).collect();
+                    return Ok(());
+                }
+                Ok(PrefixUpdate::Changes(events)) => {
+                    let mut changed = false;
+                    for update in events.into_iter().filter_map(update_of) {
+                        changed = true;
+                        match update {
+                            Update::Add(key, endpoint) => _ = self.endpoints.insert(key, endpoint),
+                            Update::Delete(key) => _ = self.endpoints.remove(&key),
+                        }
+                    }
+                    if changed {
+                        return Ok(());
+                    }
+                }
+                Err(error) if self.is_curable(&error) => {
+                    tracing::warn!(%error, "the service's endpoints may be out of date");
                 }
                 Err(error) => return Err(error),
-            };
-            let mut changed = false;
-            for update in events.into_iter().filter_map(update_of) {
-                changed = true;
-                match update {
-                    Update::Add(key, endpoint) => _ = self.endpoints.insert(key, endpoint),
-                    Update::Delete(key) => _ = self.endpoints.remove(&key),
-                }
             }
-            if changed {
-                return Ok(());
-            }
+        }
+    }
+
+    /// Whether a retry may succeed without a change of the client or of its permissions.
+    fn is_curable(&self, error: &Error) -> bool {
+        let core = &self.client.core;
+        match error {
+            Error::Deadline { .. } | Error::OutOfOrder => true,
+            Error::ClusterMismatch { .. } => core
+                .balancer
+                .endpoints()
+                .iter()
+                .any(|endpoint| core.cluster.has_answered(&endpoint.address.text)),
+            // A compaction can interrupt a list.
+            _ if error.is(EtcdError::Compacted) => true,
+            _ => error.is_transient() || error.code() == Code::ResourceExhausted,
         }
     }
 }

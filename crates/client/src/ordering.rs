@@ -2,8 +2,7 @@
 //!
 //! Only serializable reads can return such a stale response.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering as Atomic};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::call::CallOptions;
@@ -18,7 +17,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 impl Client {
     /// Returns a clone of the client whose reads never return an older revision than it has seen.
-    /// After `attempts` stale responses, a call fails with [`Error::OutOfOrder`].
+    /// After `attempts` stale responses, a call fails with [`Error::OutOfOrder`]. The order starts
+    /// again when the cluster gets a new ID.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -31,7 +31,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn ordered(&self, attempts: u32) -> Client {
-        let seen = Arc::new(AtomicI64::new(0));
+        let seen = Arc::default();
         self.with_kv(Arc::new(Ordered { inner: self.kv(), seen, attempts: attempts.max(1) }))
     }
 }
@@ -39,20 +39,37 @@ impl Client {
 #[derive(Clone)]
 struct Ordered {
     inner: Arc<dyn Kv>,
-    /// The highest revision of any response.
-    seen: Arc<AtomicI64>,
+    seen: Arc<Seen>,
     attempts: u32,
+}
+
+/// The cluster ID of the latest response, and the highest revision of any response with that ID.
+#[derive(Default)]
+struct Seen(Mutex<(u64, i64)>);
+
+impl Seen {
+    fn lock(&self) -> MutexGuard<'_, (u64, i64)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record(&self, answer: &impl HasHeader) {
+        let Some(header) = answer.header() else { return };
+        let mut seen = self.lock();
+        if header.cluster_id != seen.0 || header.revision > seen.1 {
+            *seen = (header.cluster_id, header.revision);
+        }
+    }
 }
 
 impl Ordered {
     /// Retries a read until its revision is at least the highest revision seen before the attempt.
     async fn read<A: HasHeader>(&self, ask: impl Fn() -> BoxFuture<Result<A>>) -> Result<A> {
         for attempt in 1.. {
-            let before = self.seen.load(Atomic::Acquire);
+            let (cluster, before) = *self.seen.lock();
             let answer = ask().await?;
             let revision = answer.revision();
-            if revision >= before {
-                self.seen.fetch_max(revision, Atomic::AcqRel);
+            if revision >= before || answer.header().is_some_and(|now| now.cluster_id != cluster) {
+                self.seen.record(&answer);
                 return Ok(answer);
             }
             tracing::debug!(revision, before, "an answer from the past");
@@ -69,7 +86,7 @@ impl Ordered {
         let seen = self.seen.clone();
         Box::pin(async move {
             let answer = answer.await?;
-            seen.fetch_max(answer.revision(), Atomic::AcqRel);
+            seen.record(&answer);
             Ok(answer)
         })
     }
@@ -133,7 +150,6 @@ impl Kv for Ordered {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Mutex;
 
     fn ordered(attempts: u32) -> Ordered {
         struct Nobody;

@@ -1,5 +1,5 @@
 //! The registry of the background tasks that run watch and keep-alive streams. There is one task
-//! for each set of call options, and a task exits when it has no work left.
+//! for each set of call options and epoch of the cluster, and a task exits when it has no work left.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tracing::Instrument;
 
-use super::CallOptions;
+use super::{CallOptions, Core};
 
 type Senders<C> = HashMap<CallOptions, UnboundedSender<C>>;
 
@@ -30,6 +30,7 @@ impl<C> Hub<C> {
     /// because streams have no timeout.
     pub fn send<R, F>(
         &self,
+        core: &Core,
         options: CallOptions,
         span: &'static str,
         run: impl FnOnce(CallOptions, UnboundedReceiver<C>) -> F,
@@ -38,14 +39,15 @@ impl<C> Hub<C> {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let options = CallOptions { timeout: None, trace_context: None, ..options };
+        let epoch = core.cluster.epoch();
+        let options = CallOptions { timeout: None, trace_context: None, epoch, ..options };
         let mut tasks = self.lock();
         // Remove tasks that were dropped with their runtime, and so could not unregister.
         tasks.retain(|_, sender| !sender.is_closed());
         let sender = tasks.entry(options.clone()).or_insert_with(|| {
             let (sender, commands) = unbounded_channel();
             let span = tracing::debug_span!("etch_client.stream", of = span);
-            tokio::spawn(run(options, commands).instrument(span));
+            core.runtime.spawn(run(options, commands).instrument(span));
             sender
         });
         send(sender)

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use etch_api::Method;
+use etch_api::pb::etcdserverpb as pb;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -44,6 +45,7 @@ enum State<Q, A> {
 /// The receiving side of an open stream.
 struct Responses<A> {
     messages: Box<Streaming<A>>,
+    address: String,
     /// Completes when the endpoint is removed from the client, which alone does not end the stream.
     removed: BoxFuture<'static, ()>,
 }
@@ -121,6 +123,15 @@ impl<Q: Message + Send + 'static, A: Message + Default + Send + 'static> Link<Q,
         self.renewals.store(0, Ordering::Relaxed);
     }
 
+    /// Checks the header of the last message. Fails if the message is from another cluster than that
+    /// of the owner's epoch, even if the client takes the new ID.
+    pub fn check_cluster(&self, header: Option<&pb::ResponseHeader>) -> Result<()> {
+        if let State::Up(_, Responses { address, .. }) = &self.state {
+            self.core.cluster.accept(header, address).inspect_err(|_| self.suspect_endpoint())?;
+        }
+        self.core.cluster.check(self.options.epoch)
+    }
+
     /// Waits for the next event. Cancel-safe.
     pub async fn next(&mut self) -> LinkEvent<A> {
         let error = loop {
@@ -157,7 +168,8 @@ impl<Q: Message + Send + 'static, A: Message + Default + Send + 'static> Link<Q,
             endpoint.get_or_init(|| Arc::downgrade(&picked.endpoint));
             let requests = UnboundedReceiverStream::new(requests);
             let messages = Box::new(core.stream(&picked, &options, method, requests).await?);
-            Ok(Responses { messages, removed: Box::pin(picked.endpoint.until_removed()) })
+            let address = picked.endpoint.address.text.clone();
+            Ok(Responses { messages, address, removed: Box::pin(picked.endpoint.until_removed()) })
         };
         self.generation = self.core.tokens.generation();
         self.state = State::Opening(out, Box::pin(opening));

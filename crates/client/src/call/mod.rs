@@ -8,6 +8,7 @@
 //! Namespaces, ordered reads and leasing wrap these traits, so they can be combined. Watches and
 //! lease renewals each run in a task, and resume after a lost connection.
 
+pub(crate) mod cluster_id;
 mod erased;
 pub(crate) mod hub;
 pub(crate) mod link;
@@ -19,14 +20,13 @@ mod unary;
 pub(crate) use unary::{CALLER, Via};
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use etch_api::pb::etcdserverpb as pb;
 use etch_api::{API_VERSION, Method};
 use etch_tls::DialFault;
 use http::uri::PathAndQuery;
 use prost::Message;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Streaming};
@@ -36,6 +36,7 @@ use crate::config::Config;
 use crate::error::{Error, NOT_SERVING, Result};
 use crate::net::balancer::{Balancer, Picked};
 use crate::net::wire::Wire;
+use cluster_id::{ClusterId, Epoch};
 use token::Tokens;
 
 /// The options of a call. `Debug` hides the token.
@@ -49,8 +50,10 @@ pub struct CallOptions {
     /// A token to send instead of the client's own.
     pub token: Option<Arc<str>>,
     pub(crate) skip_damaged: bool,
-    /// Whether a watch leaves a member without a leader, and resumes on another member.
+    /// Whether reads and watches move from a member without a leader to another member.
     pub(crate) seeks_leader: bool,
+    /// For the task of a stream: the epoch with which the task ends.
+    pub(crate) epoch: Epoch,
     /// A limit for the size of a unary response, in addition to the limit in the configuration.
     pub(crate) max_response_bytes: Option<usize>,
     /// The W3C headers `traceparent` and `tracestate`.
@@ -95,8 +98,9 @@ pub(crate) struct Core {
     pub config: Config,
     pub balancer: Balancer,
     pub tokens: Tokens,
-    /// The cluster ID in the first response, or zero if no response has arrived yet.
-    cluster: AtomicU64,
+    pub cluster: ClusterId,
+    /// The runtime that has created the client, and runs all its tasks.
+    pub runtime: Handle,
     closed: watch::Sender<bool>,
 }
 
@@ -105,8 +109,9 @@ impl Core {
         Core {
             tokens: Tokens::new(&config),
             config,
+            cluster: ClusterId::new(balancer.dialer.is_typed),
+            runtime: balancer.runtime.clone(),
             balancer,
-            cluster: AtomicU64::new(0),
             closed: watch::channel(false).0,
         }
     }
@@ -129,17 +134,26 @@ impl Core {
         *self.closed.borrow()
     }
 
-    /// Checks that a response has the same cluster ID as the first response that the client
-    /// received.
-    pub fn check_cluster(&self, header: Option<&pb::ResponseHeader>) -> Result<()> {
-        let found = header.map_or(0, |h| h.cluster_id);
-        if found == 0 {
-            return Ok(());
+    /// Waits until the client is closed or `epoch` has ended, and returns the reason.
+    pub async fn until_ended(&self, epoch: Epoch) -> Error {
+        tokio::select! {
+            biased;
+            () = self.until_closed() => Error::Closed,
+            why = self.cluster.until_ended(epoch) => why,
         }
-        match self.cluster.compare_exchange(0, found, Ordering::Relaxed, Ordering::Relaxed) {
-            Err(expected) if expected != found => Err(Error::ClusterMismatch { expected, found }),
-            _ => Ok(()),
-        }
+    }
+
+    /// Awaits a login or the first response of a stream, for at most `timeout`.
+    pub async fn within<T>(
+        &self,
+        timeout: Option<Duration>,
+        response: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let Some(timeout) = timeout else { return response.await };
+        tokio::time::timeout(timeout, response).await.unwrap_or_else(|_| {
+            let failure = self.balancer.dial_failure(&self.balancer.endpoints());
+            Err(failure.unwrap_or(Error::Deadline { sent: true }))
+        })
     }
 
     /// Wraps a message in a gRPC request, with metadata for the API version, options and auth

@@ -20,6 +20,7 @@ use super::erased::{Erased, ErasedResponse, typed};
 use super::method::Call;
 use super::token::RENEWALS;
 use super::{CallOptions, Core, Token, broken};
+use crate::config::DURATION_MAX;
 use crate::error::{Error, EtcdError, Refusal, Result};
 use crate::header::HasHeader;
 use crate::net::balancer::Picked;
@@ -134,7 +135,7 @@ impl Core {
         span: &tracing::Span,
     ) -> Result<Box<dyn ErasedResponse>> {
         self.check_size(request.message.len())?;
-        let limit = options.timeout.map(|timeout| Instant::now() + timeout);
+        let limit = options.timeout.map(|timeout| Instant::now() + timeout.min(DURATION_MAX));
         let sent = AtomicBool::new(false);
         let dismissed = AtomicBool::new(false);
         let retry = RetryState {
@@ -155,7 +156,8 @@ impl Core {
                         // times out before it runs out of attempts. Report the cause instead of the
                         // timeout.
                         (false, true) => self.not_serving(),
-                        (sent, _) => Error::Deadline { sent },
+                        (false, false) => self.unsent(via),
+                        (true, _) => Error::Deadline { sent: true },
                     })
                 }),
             }
@@ -172,6 +174,15 @@ impl Core {
             }
             result = bounded => result,
         }
+    }
+
+    /// The error of a call that has timed out before its request was sent.
+    fn unsent(&self, via: Via<'_>) -> Error {
+        let failure = match via {
+            Via::Any => self.balancer.dial_failure(&self.balancer.endpoints()),
+            Via::One(endpoint) => self.balancer.dial_failure(std::slice::from_ref(endpoint)),
+        };
+        failure.unwrap_or(Error::Deadline { sent: false })
     }
 
     /// Refuses a request over the send limit, with the error message of Go's gRPC.
@@ -208,6 +219,12 @@ impl Core {
             retry.span.record("attempts", retry.attempts + 1);
             let generation = self.tokens.generation();
             let token = self.token_for(options)?;
+            // Once each endpoint has had its turn, the cluster may be electing a leader. A read then
+            // waits at a member, as a write always does.
+            let seeks_leader = options.seeks_leader
+                && call.is_repeatable
+                && (retry.attempts as usize) < self.balancer.endpoints().len();
+            let options = &CallOptions { seeks_leader, ..options.clone() };
             // Mark the request as sent before the attempt, so that a timeout during the attempt
             // reports that a write may have happened.
             let before = retry.sent.swap(true, Ordering::Relaxed);
@@ -231,7 +248,8 @@ impl Core {
         answer: Box<dyn ErasedResponse>,
         picked: &Picked,
     ) -> Result<Box<dyn ErasedResponse>> {
-        self.check_cluster(answer.header()).inspect_err(|_| picked.endpoint.suspect())?;
+        let accepted = self.cluster.accept(answer.header(), &picked.endpoint.address.text);
+        accepted.inspect_err(|_| picked.endpoint.suspect())?;
         Ok(answer)
     }
 

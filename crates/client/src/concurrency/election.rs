@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etch_api::lock_queue;
 use etch_api::pb::mvccpb::KeyValue;
 
-use super::{Cleanup, Session, join_queue, wait_for_older};
+use super::{Cleanup, Session, join_queue, wait_for_turn};
 use crate::bytes::IntoBytes;
 use crate::error::{Error, Result};
 use crate::header::HasHeader;
@@ -38,8 +38,8 @@ pub struct Election {
 /// The leadership of an election. Dropping the value resigns in the background. Use
 /// [`Leadership::resign`] to wait until the resignation is complete.
 ///
-/// The leadership ends with the session's lease: await [`Session::lost`], and guard writes with
-/// [`Leadership::is_leader`].
+/// The value keeps its session alive. The leadership ends with the session's lease: await
+/// [`Session::lost`], and guard writes with [`Leadership::is_leader`].
 ///
 /// ```
 /// use etch_client::concurrency::{Election, Session};
@@ -58,7 +58,6 @@ pub struct Election {
 #[derive(Debug)]
 #[must_use = "dropping it resigns"]
 pub struct Leadership {
-    session: Session,
     key: Bytes,
     created: i64,
     header: pb::ResponseHeader,
@@ -75,11 +74,8 @@ impl Election {
     /// Campaigns with a value, and waits until elected. Dropping the future withdraws the candidate.
     pub async fn campaign(&self, value: impl IntoBytes) -> Result<Leadership> {
         let value = value.into_bytes();
-        if self.session.is_lost() {
-            return Err(Error::LeaseLost(self.session.lease()));
-        }
-        let lease = self.session.lease();
-        let key = lock_queue::key(&self.prefix, lease);
+        self.session.check()?;
+        let key = lock_queue::key(&self.prefix, self.session.lease());
         let election = self.clone();
         let mine = key.clone();
         let wanted = value.clone();
@@ -88,13 +84,8 @@ impl Election {
         if before.is_some_and(|before| before != value) {
             leadership.proclaim(value).await?;
         }
-        wait_for_older(&self.session, &self.prefix, leadership.created - 1).await?;
-        // The candidate's key may have been deleted during the wait.
-        let mine = self.session.client().get(&leadership.key).await?;
-        match mine.kvs.first() {
-            Some(kv) if kv.create_revision == leadership.created => Ok(leadership),
-            _ => Err(Error::LeaseLost(lease)),
-        }
+        wait_for_turn(&self.session, &self.prefix, &key, leadership.created).await?;
+        Ok(leadership)
     }
 
     /// Creates the candidate's key. If the key already exists, also returns its current value.
@@ -125,12 +116,13 @@ impl Election {
         let cleanup = Cleanup::new(&self.session, key.clone(), created);
         self.session.changes().take_back(&key);
         let header = pb::ResponseHeader::default();
-        Leadership { session: self.session.clone(), key, created, header, cleanup }
+        Leadership { key, created, header, cleanup }
     }
 
     /// Returns the leader's key and value, or [`Error::NotLeading`] if there is no leader.
     pub async fn leader(&self) -> Result<KeyValue> {
-        let read = self.session.client().get(&self.prefix).first(SortTarget::Create).await?;
+        let client = self.session.client().seeking_leader();
+        let read = client.get(&self.prefix).first(SortTarget::Create).await?;
         read.kvs.into_iter().next().ok_or(Error::NotLeading)
     }
 
@@ -155,12 +147,8 @@ impl Election {
     pub fn observe(&self) -> BoxStream<Result<KeyValue>> {
         let observer =
             Observer { election: self.clone(), state: Observing::Look, ready: VecDeque::new() };
-        Box::pin(futures_util::stream::unfold(Some(observer), |observer| async {
-            let mut observer = observer?;
-            match observer.next().await {
-                Ok(leader) => Some((Ok(leader), Some(observer))),
-                Err(error) => Some((Err(error), None)),
-            }
+        Box::pin(futures_util::stream::try_unfold(observer, |mut observer| async {
+            Ok(Some((observer.next().await?, observer)))
         }))
     }
 }
@@ -174,6 +162,11 @@ fn only(answer: &pb::TxnResponse) -> Result<&KeyValue> {
 }
 
 impl Leadership {
+    /// The leader's session.
+    pub fn session(&self) -> &Session {
+        self.cleanup.session()
+    }
+
     /// The leader's key.
     pub fn key(&self) -> &Bytes {
         &self.key
@@ -196,8 +189,8 @@ impl Leadership {
 
     /// Updates the leader's value without a new election.
     pub async fn proclaim(&mut self, value: impl IntoBytes) -> Result<()> {
-        let announce = put(&self.key, value).lease(self.session.lease());
-        let client = self.session.client();
+        let announce = put(&self.key, value).lease(self.session().lease());
+        let client = self.session().client();
         let answer = client.txn().when(self.is_leader()).then(announce).await?;
         if !answer.succeeded {
             self.cleanup.disarm();
@@ -212,7 +205,8 @@ impl Leadership {
         self.cleanup.now().await
     }
 
-    /// Keeps leading until the session ends. Returns the key and revision for [`Election::resume`].
+    /// Keeps leading until the session ends, but no longer keeps the session alive. Returns the key and
+    /// revision for [`Election::resume`].
     pub fn keep(mut self) -> (Bytes, i64) {
         self.cleanup.keep();
         (self.key.clone(), self.created)
@@ -256,15 +250,13 @@ impl Observer {
     }
 
     async fn look(&mut self) -> Result<()> {
-        let client = self.election.session.client();
+        let client = self.election.session.client().seeking_leader();
         let read = client.get(&self.election.prefix).first(SortTarget::Create).await?;
         let from = read.revision() + 1;
         self.state = match read.kvs.into_iter().next() {
-            None => Observing::Empty(
-                client.watch(&self.election.prefix).prefix().rev(from).seek_leader().await?,
-            ),
+            None => Observing::Empty(client.watch(&self.election.prefix).prefix().rev(from).await?),
             Some(leader) => {
-                let watch = client.watch(&leader.key).rev(from).seek_leader().await?;
+                let watch = client.watch(&leader.key).rev(from).await?;
                 self.ready.push_back(leader);
                 Observing::Leader(watch)
             }

@@ -2,6 +2,7 @@
 //! programs in both languages can share them.
 
 mod election;
+mod local;
 mod mutex;
 mod queue;
 mod session;
@@ -14,4 +15,4 @@ pub use session::{Session, SessionBuilder};
 pub use stm::{Isolation, Stm, StmBuilder};
 
 pub(crate) use queue::{Cleanup, join_queue};
-pub(crate) use wait::wait_for_older;
+pub(crate) use wait::wait_for_turn;

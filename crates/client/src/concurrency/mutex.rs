@@ -1,18 +1,20 @@
 //! A distributed lock.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use etch_api::lock_queue;
 
-use super::{Cleanup, Session, join_queue, wait_for_older};
+use super::local::LocalGuard;
+use super::{Cleanup, Session, join_queue, wait_for_turn};
 use crate::bytes::IntoBytes;
 use crate::error::{Error, Result};
 use crate::header::HasHeader;
 use crate::kv::{Compare, Comparison, SortTarget, get, put};
 use crate::pb::{self, response_op::Response};
 
-/// A distributed lock: the session with the oldest key under the prefix holds it. All lock attempts
-/// of one session share that key. The key is deleted when any of the session's guards is unlocked,
-/// or when the last guard or pending attempt is dropped.
+/// A distributed lock, which excludes other tasks of the same session only if it comes from
+/// [`Mutex::exclusive`]. The session with the oldest key under the prefix holds the lock.
 ///
 /// The lock ends with the session's lease, and a paused process does not notice that at once. So pass
 /// [`Guard::fencing`] to the protected resource, which must refuse lower numbers than it has seen, or guard
@@ -24,7 +26,7 @@ use crate::pb::{self, response_op::Response};
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
-/// let guard = Mutex::new(&session, "locks/printer").lock().await?;
+/// let guard = Mutex::exclusive(&session, "locks/printer").lock().await?;
 /// println!("print, with {}", guard.fencing());
 /// guard.unlock().await?;
 /// # Ok(()) }
@@ -33,10 +35,12 @@ use crate::pb::{self, response_op::Response};
 pub struct Mutex {
     session: Session,
     prefix: Bytes,
+    /// Whether an attempt first takes the session's local lock.
+    is_exclusive: bool,
 }
 
-/// A held lock. Dropping the guard unlocks in the background. Use [`Guard::unlock`] to wait until
-/// the lock is released.
+/// A held lock, which keeps its session alive. Dropping the guard, on any thread, unlocks in the
+/// background. Use [`Guard::unlock`] to wait until the lock is released.
 ///
 /// ```
 /// use etch_client::concurrency::{Mutex, Session};
@@ -45,7 +49,7 @@ pub struct Mutex {
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
 /// let session = Session::new(&client).ttl(10).await?;
-/// let guard = Mutex::new(&session, "lock").lock().await?;
+/// let guard = Mutex::exclusive(&session, "lock").lock().await?;
 /// // Done only as long as the lock is held.
 /// session.client().txn().when(guard.is_owner()).then(put("a", "1")).await?;
 /// guard.unlock().await?;
@@ -58,38 +62,53 @@ pub struct Guard {
     created: i64,
     header: pb::ResponseHeader,
     cleanup: Cleanup,
+    /// Declared after `cleanup`, so that the key's deletion begins before the next task can reuse the key.
+    local: Option<LocalGuard>,
 }
 
 impl Mutex {
-    /// Creates a handle for the lock called `name`.
+    /// Creates a handle for the lock called `name`, which does not exclude other tasks of the same
+    /// session. Use [`Mutex::exclusive`] unless you need that.
+    ///
+    /// As in Go, all attempts of one session share a key, so a session can lock twice. The key is
+    /// deleted when any of the session's guards is unlocked, or when the last guard or pending attempt
+    /// is dropped.
     pub fn new(session: &Session, name: impl IntoBytes) -> Mutex {
         let prefix = lock_queue::prefix(&name.into_bytes());
-        Mutex { session: session.clone(), prefix }
+        Mutex { session: session.clone(), prefix, is_exclusive: false }
+    }
+
+    /// Creates a handle for the lock called `name`, which has one guard at a time. It excludes other
+    /// sessions, and all other `exclusive` attempts of the same session. A task that locks twice
+    /// therefore waits for itself.
+    pub fn exclusive(session: &Session, name: impl IntoBytes) -> Mutex {
+        Mutex { is_exclusive: true, ..Mutex::new(session, name) }
     }
 
     /// Waits for the lock. Dropping the future leaves the wait queue.
     ///
     /// Fails if the session is lost, even if the lock becomes free at that moment.
     pub async fn lock(&self) -> Result<Guard> {
-        let (mut guard, is_first) = self.join().await?;
-        if is_first {
-            return Ok(guard);
-        }
-        wait_for_older(&self.session, &self.prefix, guard.created - 1).await?;
-        // Our key may have been deleted during the wait.
-        let mine = self.session.client().get(&guard.key).await?;
-        match mine.kvs.first() {
-            Some(kv) if kv.create_revision == guard.created => {
-                guard.header = mine.header.unwrap_or_default();
-                Ok(guard)
+        self.session.check()?;
+        let local = match self.local_lock() {
+            Some(lock) => {
+                Some(self.session.unless_lost(async { Ok(lock.lock_owned().await) }).await?)
             }
-            _ => Err(Error::LeaseLost(self.session.lease())),
+            None => None,
+        };
+        let (mut guard, is_first) = self.join(local).await?;
+        if !is_first {
+            guard.header =
+                wait_for_turn(&self.session, &self.prefix, &guard.key, guard.created).await?;
         }
+        Ok(guard)
     }
 
     /// Takes the lock if it is free; [`Error::Locked`] if not.
     pub async fn try_lock(&self) -> Result<Guard> {
-        let (guard, is_first) = self.join().await?;
+        self.session.check()?;
+        let local = self.local_lock().map(|lock| lock.try_lock_owned().map_err(|_| Error::Locked));
+        let (guard, is_first) = self.join(local.transpose()?).await?;
         if is_first {
             return Ok(guard);
         }
@@ -97,16 +116,22 @@ impl Mutex {
         Err(Error::Locked)
     }
 
+    fn local_lock(&self) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        self.is_exclusive.then(|| self.session.local_locks().get(&self.prefix))
+    }
+
     /// Adds the session's key to the lock's wait queue. Also returns whether the key is first in
     /// the queue, and so holds the lock.
-    async fn join(&self) -> Result<(Guard, bool)> {
-        if self.session.is_lost() {
-            return Err(Error::LeaseLost(self.session.lease()));
-        }
+    async fn join(&self, local: Option<LocalGuard>) -> Result<(Guard, bool)> {
         let key = lock_queue::key(&self.prefix, self.session.lease());
         let mutex = self.clone();
         let mine = key.clone();
-        join_queue(&self.session, &key, async move { mutex.ask(mine).await }).await
+        let asking = async move { mutex.ask(mine).await };
+        let (mut guard, is_first) = join_queue(&self.session, &key, asking).await?;
+        guard.local = local;
+        // The response may have been on its way for longer than the TTL.
+        self.session.check()?;
+        Ok((guard, is_first))
     }
 
     async fn ask(&self, key: Bytes) -> Result<(Guard, bool)> {
@@ -128,7 +153,7 @@ impl Mutex {
         let is_first = first_created(&answer, 1)? == created;
         let cleanup = Cleanup::new(&self.session, key.clone(), created);
         let header = answer.header.unwrap_or_default();
-        Ok((Guard { key, created, header, cleanup }, is_first))
+        Ok((Guard { key, created, header, cleanup, local: None }, is_first))
     }
 }
 
@@ -143,6 +168,11 @@ fn first_created(answer: &pb::TxnResponse, read: usize) -> Result<i64> {
 }
 
 impl Guard {
+    /// The session that holds the lock. The lock is gone when [`Session::lost`] resolves.
+    pub fn session(&self) -> &Session {
+        self.cleanup.session()
+    }
+
     /// The key that holds the lock.
     pub fn key(&self) -> &Bytes {
         &self.key
@@ -168,8 +198,11 @@ impl Guard {
         self.cleanup.now().await
     }
 
-    /// Keeps the lock until the session ends.
+    /// Keeps the lock until the session ends, but no longer keeps the session alive.
     pub fn keep(mut self) {
         self.cleanup.keep();
+        if let Some(local) = self.local.take() {
+            self.session().local_locks().keep(local);
+        }
     }
 }

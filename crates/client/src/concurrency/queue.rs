@@ -39,7 +39,8 @@ pub(crate) async fn join_queue<T: Send + 'static>(
         Deletion { created: Some(created), ..deletion.clone() }.attempt().await?;
     }
     // If the response is lost, the key may exist with an unknown create revision.
-    let mut cleanup = Cleanup { deletion, armed: false, is_holder: false };
+    let mut cleanup =
+        Cleanup { session: session.clone(), deletion, armed: false, is_holder: false };
     let caller = Arc::new(());
     let request = CALLER.scope(Arc::downgrade(&caller), request);
     let joining = async move {
@@ -51,7 +52,7 @@ pub(crate) async fn join_queue<T: Send + 'static>(
         (result, turn)
     };
     // The task is canceled only when the runtime ends.
-    let joined = tokio::spawn(joining.in_current_span()).await;
+    let joined = session.client().core.runtime.spawn(joining.in_current_span()).await;
     joined.map_or(Err(Error::Closed), |(result, _turn)| result)
 }
 
@@ -147,6 +148,8 @@ impl Drop for KeyChange {
 /// deletes the key, so that a canceled future leaves no key behind. The key stays if the guard was
 /// disarmed, or if another call of the session holds the key.
 pub(crate) struct Cleanup {
+    /// Keeps the lease alive, and with it the key.
+    session: Session,
     deletion: Deletion,
     armed: bool,
     /// Whether this guard is registered as a holder of the key.
@@ -161,10 +164,16 @@ impl Cleanup {
     pub fn new(session: &Session, key: Bytes, created: i64) -> Cleanup {
         session.changes().update(&key, |used| used.holders.push(created));
         Cleanup {
+            session: session.clone(),
             deletion: Deletion::new(session, key, Some(created)),
             armed: true,
             is_holder: true,
         }
+    }
+
+    /// The session that the key belongs to.
+    pub fn session(&self) -> &Session {
+        &self.session
     }
 
     /// Unregisters this guard as a holder of the key, and returns the key's create revision.
@@ -212,13 +221,6 @@ impl Cleanup {
         this.armed = done.is_err() && this.armed;
         done
     }
-
-    /// Spawns `work` on the current Tokio runtime. Does nothing outside a runtime.
-    pub fn run(work: impl Future<Output = ()> + Send + 'static) {
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(work);
-        }
-    }
 }
 
 impl Drop for Cleanup {
@@ -230,7 +232,7 @@ impl Drop for Cleanup {
         let leaving = self.deletion.begin();
         let client = self.deletion.client.with_timeout(CLEANUP_TIMEOUT);
         let mut deletion = Deletion { client, ..self.deletion.clone() };
-        Cleanup::run(async move {
+        self.deletion.client.core.runtime.spawn(async move {
             // A failed or canceled lock attempt must not delete the key while another call of the
             // same session holds it.
             if deletion.changes.is_held(&deletion.key, created).await {

@@ -1,23 +1,30 @@
 //! A session: a lease that is renewed until the session is dropped.
 
 use std::future::IntoFuture;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::Instrument;
 
+use super::local::LocalLocks;
 use super::queue::KeyChanges;
+use crate::call::cluster_id::Epoch;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::kv::BoxFuture;
+use crate::lease::LeaseProbe;
 use crate::pb;
 
 /// The default TTL of a session's lease, in seconds.
 const TTL: i64 = 60;
 
-/// A lease that is renewed in the background. Its keys are deleted when the session is closed, when its last clone is
-/// dropped, or when the lease expires ([`Session::lost`]).
+/// A lease that is renewed in the background. Its keys are deleted when the session is closed, when its last clone and
+/// its last guard are dropped, or when the lease expires ([`Session::lost`]).
+///
+/// The renewals run on the runtime that has created the [`Client`], so that runtime must keep running.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -46,12 +53,15 @@ struct Inner {
     client: Client,
     lease: i64,
     ttl: i64,
-    lost: watch::Receiver<Option<Error>>,
-    /// The task that renews the lease.
+    epoch: Epoch,
+    /// The lease's status, until the session is lost for this reason.
+    state: Mutex<Result<LeaseProbe>>,
+    /// The task that holds the lease's `KeepAlive`, and ends with the renewals.
     keeping: tokio::task::AbortHandle,
-    /// Whether dropping the session revokes the lease.
-    revoke: std::sync::atomic::AtomicBool,
+    /// Closed when that task has ended. No value is ever sent.
+    is_keeping: watch::Receiver<()>,
     changes: KeyChanges,
+    local_locks: LocalLocks,
 }
 
 /// A builder for a [`Session`]. Await the builder to create the session.
@@ -104,6 +114,7 @@ impl IntoFuture for SessionBuilder {
                 Some(lease) => lease,
                 None => client.lease_grant(ttl).await?.id,
             };
+            let epoch = client.core.cluster.epoch();
             let mut kept = match client.lease_keep_alive(lease).await {
                 Ok(kept) => kept,
                 Err(error) => {
@@ -115,15 +126,23 @@ impl IntoFuture for SessionBuilder {
                     return Err(error);
                 }
             };
-            let (tell, lost) = watch::channel(None);
-            let keeping = tokio::spawn(async move {
-                let error = kept.lost().await;
-                tell.send_replace(Some(error));
+            let state = Mutex::new(Ok(kept.probe()));
+            let (running, is_keeping) = watch::channel(());
+            let keeping = client.core.runtime.spawn(async move {
+                kept.lost().await;
+                drop(running);
             });
-            let revoke = std::sync::atomic::AtomicBool::new(true);
-            let keeping = keeping.abort_handle();
-            let changes = KeyChanges::default();
-            Ok(Session(Arc::new(Inner { client, lease, ttl, lost, keeping, revoke, changes })))
+            Ok(Session(Arc::new(Inner {
+                client,
+                lease,
+                ttl,
+                epoch,
+                state,
+                keeping: keeping.abort_handle(),
+                is_keeping,
+                changes: KeyChanges::default(),
+                local_locks: LocalLocks::default(),
+            })))
         })
     }
 }
@@ -136,7 +155,8 @@ impl Session {
     }
 
     /// Runs a function with a new session, and closes the session afterwards. If the session is
-    /// lost first, the function is canceled and the reason is returned.
+    /// lost first, the function is canceled and the reason is returned. If only the closing fails,
+    /// the function's result is returned, and the lease expires.
     ///
     /// ```
     /// use etch_client::concurrency::{Mutex, Session};
@@ -144,7 +164,7 @@ impl Session {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     /// # let cluster = etch_server::Cluster::start(1)?; let client = cluster.client().await?;
     /// let done = Session::scope(&client, 10, async |session| {
-    ///     let lock = Mutex::new(&session, "job").lock().await?;
+    ///     let lock = Mutex::exclusive(&session, "job").lock().await?;
     ///     Ok(lock.fencing())
     /// })
     /// .await?;
@@ -161,13 +181,14 @@ impl Session {
             result = run(session.clone()) => result,
             why = session.lost() => {
                 // Close the session in the background, because the cluster may be unreachable.
-                super::Cleanup::run(async move { _ = session.close().await });
+                client.core.runtime.spawn(session.close());
                 return Err(why);
             }
         };
-        let closed = session.close().await;
-        let value = result?;
-        closed.map(|()| value)
+        if let Err(error) = session.close().await {
+            tracing::warn!(%error, "a session was not closed; its lease will expire");
+        }
+        result
     }
 
     /// Returns the client that the session was created with.
@@ -185,34 +206,59 @@ impl Session {
         &self.0.changes
     }
 
-    /// Whether the lease is known to be lost, or is no longer renewed.
-    pub fn is_lost(&self) -> bool {
-        // The renewal task owns the channel's sender, so a closed channel means that renewals have
-        // stopped.
-        self.0.lost.borrow().is_some() || self.0.lost.has_changed().is_err()
+    pub(super) fn local_locks(&self) -> &LocalLocks {
+        &self.0.local_locks
     }
 
-    /// Resolves when the lease is lost, with the reason.
+    /// Whether the lease may have expired, or is no longer renewed. The answer comes from the clock,
+    /// so it is also right after a pause of the thread or process. A lost session stays lost.
+    pub fn is_lost(&self) -> bool {
+        self.0.deadline().is_err()
+    }
+
+    /// Resolves when the session [is lost](Session::is_lost), with the reason.
     pub async fn lost(&self) -> Error {
-        let mut lost = self.0.lost.clone();
-        let told = lost.wait_for(Option::is_some).await;
-        told.ok().and_then(|why| why.clone()).unwrap_or(Error::LeaseLost(self.0.lease))
+        let mut is_keeping = self.0.is_keeping.clone();
+        loop {
+            let deadline = match self.0.deadline() {
+                Ok(deadline) => deadline,
+                Err(why) => return why,
+            };
+            // The caller's timer also works while the client's runtime is blocked. Outside of tokio
+            // there is no timer.
+            let expiry = crate::lease::until(Handle::try_current().is_ok().then_some(deadline));
+            tokio::select! {
+                () = expiry => {}
+                _ = is_keeping.changed() => return self.0.deadline().err().unwrap_or_else(|| self.0.stop(Error::Closed)),
+            }
+        }
+    }
+
+    /// Fails with [`Error::LeaseLost`] if the session is lost.
+    pub(super) fn check(&self) -> Result<()> {
+        if self.is_lost() { Err(Error::LeaseLost(self.lease())) } else { Ok(()) }
+    }
+
+    /// Awaits `work`, but fails if the session is lost before its end.
+    pub(crate) async fn unless_lost<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            result = work => result.and_then(|value| self.0.deadline().map(|_| value)),
+            why = self.lost() => Err(why),
+        }
     }
 
     /// Stops the renewals without revoking the lease. The keys stay until the lease expires, and
     /// another session can take the lease over.
     pub fn orphan(self) {
-        self.0.revoke.store(false, std::sync::atomic::Ordering::Relaxed);
-        self.0.keeping.abort();
+        self.0.stop(Error::LeaseLost(self.lease()));
     }
 
-    /// Ends the session: the lease is revoked, and its keys are deleted. If the future is dropped,
-    /// the lease is revoked in the background.
+    /// Ends the session: the lease is revoked, and its keys are deleted. That also ends the locks of
+    /// its guards. If the future is dropped, the lease is revoked in the background.
     pub async fn close(self) -> Result<()> {
-        self.0.keeping.abort();
-        self.0.revoke.store(false, std::sync::atomic::Ordering::Relaxed);
+        self.0.stop(Error::LeaseLost(self.lease()));
         // The task is canceled only when the runtime ends.
-        let revoking = tokio::spawn(self.0.end_lease().in_current_span());
+        let revoking = self.client().core.runtime.spawn(self.0.end_lease().in_current_span());
         match revoking.await.unwrap_or(Err(Error::Closed)) {
             Err(error) if error.is(crate::EtcdError::LeaseNotFound) => Ok(()),
             other => other.map(|_| ()),
@@ -221,6 +267,31 @@ impl Session {
 }
 
 impl Inner {
+    fn state(&self) -> MutexGuard<'_, Result<LeaseProbe>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the time until which the session certainly has its lease. Otherwise stops the
+    /// renewals, and returns the reason.
+    fn deadline(&self) -> Result<Instant> {
+        let deadline = self.state().as_ref().map_err(Error::clone)?.deadline();
+        let checked =
+            deadline.and_then(|at| self.client.core.cluster.check(self.epoch).map(|()| at));
+        checked.map_err(|why| self.stop(why))
+    }
+
+    /// Stops the renewals for good. Returns the reason of the first such call.
+    fn stop(&self, why: Error) -> Error {
+        let why = {
+            let mut state = self.state();
+            let first = state.as_ref().err().cloned().unwrap_or(why);
+            *state = Err(first.clone());
+            first
+        };
+        self.keeping.abort();
+        why
+    }
+
     fn end_lease(&self) -> impl Future<Output = Result<pb::LeaseRevokeResponse>> + Send + use<> {
         // Use the TTL as the timeout of the revocation: after the TTL, the lease has expired
         // anyway.
@@ -233,10 +304,10 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.keeping.abort();
-        if *self.revoke.get_mut() && self.lost.borrow().is_none() {
-            let revoking = self.end_lease();
-            super::Cleanup::run(async move { _ = revoking.await });
+        // A closed or orphaned session counts as lost.
+        if self.deadline().is_ok() {
+            self.client.core.runtime.spawn(self.end_lease());
         }
+        self.keeping.abort();
     }
 }

@@ -11,6 +11,9 @@ pub use tls::{Pem, Tls};
 
 use crate::error::{Error, Result};
 
+/// The limit for all configured durations, so that adding them to a time cannot overflow: 30 years.
+pub(crate) const DURATION_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+
 /// The configuration of a client, with the fields of Go's `clientv3.Config`. `Debug` hides the secrets.
 ///
 /// ```
@@ -172,6 +175,19 @@ impl Config {
         backoff_jitter_fraction: f64;
         /// See [`Config::require_leader`](struct@Config).
         require_leader: bool;
+    }
+
+    /// Limits all durations to [`DURATION_MAX`].
+    pub(crate) fn limit_durations(&mut self) {
+        for duration in [
+            &mut self.auto_sync_interval,
+            &mut self.dial_timeout,
+            &mut self.dial_keep_alive_time,
+            &mut self.dial_keep_alive_timeout,
+            &mut self.backoff_wait_between,
+        ] {
+            *duration = DURATION_MAX.min(*duration);
+        }
     }
 
     /// Validates the configuration, without connecting.

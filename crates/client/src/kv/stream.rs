@@ -215,14 +215,14 @@ impl RangeCall {
             })?;
             self.state = RangeCallState::Open(Box::new(stream), picked.endpoint);
         }
-        let RangeCallState::Open(stream, _) = &mut self.state else { return Ok(None) };
+        let RangeCallState::Open(stream, endpoint) = &mut self.state else { return Ok(None) };
         let message = tokio::select! {
             () = core.until_closed() => return Err(Error::Closed),
             message = stream.message() => message.map_err(|status| broken(&status))?,
         };
         let Some(message) = message else { return Ok(None) };
         let piece = message.range_response.unwrap_or_default();
-        core.check_cluster(piece.header.as_ref())?;
+        core.cluster.accept(piece.header.as_ref(), &endpoint.address.text)?;
         Ok(Some(piece))
     }
 }

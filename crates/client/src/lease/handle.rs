@@ -54,7 +54,7 @@ pub struct KeepAlive {
     /// The response to the first renewal.
     pub(super) first: pb::LeaseKeepAliveResponse,
     /// Declared after `status`, because the task must find the channel closed.
-    _release: Release,
+    probe: LeaseProbe,
 }
 
 debug_fields!(KeepAlive { id, ended });
@@ -63,7 +63,29 @@ debug_fields!(KeepAlive { id, ended });
 impl UnwindSafe for KeepAlive {}
 impl RefUnwindSafe for KeepAlive {}
 
+/// Reads the status of a lease without waiting for a task. Like a [`KeepAlive`], a probe keeps the
+/// lease alive.
+#[derive(Clone)]
+pub(crate) struct LeaseProbe {
+    status: watch::Receiver<LeaseStatus>,
+    /// Declared after `status`, because the task must find the channel closed.
+    release: Release,
+}
+
+impl LeaseProbe {
+    /// Returns the time until which the lease is certainly alive. Fails if that time has passed, even
+    /// if the renewal task has not noticed.
+    pub fn deadline(&self) -> Result<Instant> {
+        match &*self.status.borrow() {
+            LeaseStatus::Alive { deadline, .. } if Instant::now() < *deadline => Ok(*deadline),
+            LeaseStatus::Lost(error) => Err(error.clone()),
+            _ => Err(Error::LeaseLost(self.release.0)),
+        }
+    }
+}
+
 /// Tells the renewal task that a handle of this lease was dropped.
+#[derive(Clone)]
 struct Release(i64, UnboundedSender<Command>);
 
 impl Drop for Release {
@@ -76,15 +98,14 @@ impl KeepAlive {
     /// Asks the task behind `commands` to renew the lease `id`.
     pub(super) fn start(id: i64, commands: &UnboundedSender<Command>) -> KeepAlive {
         let (holder, status) = watch::channel(LeaseStatus::Unconfirmed);
+        let probe = LeaseProbe { status: status.clone(), release: Release(id, commands.clone()) };
         let status = WatchStream::from_changes(status);
         let _ = commands.send(Command::Keep(id, holder));
-        KeepAlive {
-            id,
-            status,
-            ended: false,
-            first: pb::LeaseKeepAliveResponse::default(),
-            _release: Release(id, commands.clone()),
-        }
+        KeepAlive { id, status, ended: false, first: pb::LeaseKeepAliveResponse::default(), probe }
+    }
+
+    pub(crate) fn probe(&self) -> LeaseProbe {
+        self.probe.clone()
     }
 
     /// Returns the ID of the lease.

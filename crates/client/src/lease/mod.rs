@@ -18,6 +18,7 @@ use crate::client::Client;
 use crate::error::{Error, EtcdError, Result};
 use crate::kv::BoxFuture;
 pub use handle::KeepAlive;
+pub(crate) use handle::LeaseProbe;
 
 /// The calls of etcd's Lease service.
 pub trait Lease: Send + Sync + 'static {
@@ -89,24 +90,17 @@ impl Lease for CoreLease {
     fn keep_alive(&self, options: CallOptions, id: i64) -> BoxFuture<Result<KeepAlive>> {
         let limit = options.timeout;
         let mut kept = stream::keep(&self.hub, &self.core, options, id);
+        let core = self.core.clone();
         Box::pin(async move {
-            let first = kept.next();
-            let answer = match limit {
-                None => first.await,
-                Some(limit) => match tokio::time::timeout(limit, first).await {
-                    Ok(answer) => answer,
-                    Err(_) => return Err(Error::Deadline { sent: true }),
-                },
-            };
-            match answer {
-                Some(Ok(response)) => {
-                    kept.first = response;
-                    Ok(kept)
+            let first = async {
+                match kept.next().await {
+                    // If the lease is already gone at the first renewal, report "lease not found".
+                    Some(Err(Error::LeaseLost(_))) | None => Err(EtcdError::LeaseNotFound.into()),
+                    Some(answer) => answer,
                 }
-                // If the lease is already gone at the first renewal, report "lease not found".
-                Some(Err(Error::LeaseLost(_))) | None => Err(EtcdError::LeaseNotFound.into()),
-                Some(Err(error)) => Err(error),
-            }
+            };
+            kept.first = core.within(limit, first).await?;
+            Ok(kept)
         })
     }
 }
@@ -201,7 +195,7 @@ impl Client {
 }
 
 /// Sleeps until `time`, or forever if `time` is `None`.
-async fn until(time: Option<Instant>) {
+pub(crate) async fn until(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,

@@ -38,10 +38,8 @@ pub(super) fn keep(
     options: CallOptions,
     id: i64,
 ) -> KeepAlive {
-    let core = core.clone();
-    let own = hub.clone();
-    let run = |options, commands| Task::new(core, own, options, commands).run();
-    hub.send(options, "leases", run, |commands| KeepAlive::start(id, commands))
+    let run = |options, commands| Task::new(core.clone(), hub.clone(), options, commands).run();
+    hub.send(core, options, "leases", run, |commands| KeepAlive::start(id, commands))
 }
 
 struct Task {
@@ -95,8 +93,8 @@ impl Task {
 
     async fn run(mut self) {
         let core = self.core.clone();
-        let closed = core.until_closed();
-        tokio::pin!(closed);
+        let ended = core.until_ended(self.options.epoch);
+        tokio::pin!(ended);
         loop {
             if self.keeper.is_empty() && self.hub.unregister(&self.options, &mut self.commands) {
                 return;
@@ -106,9 +104,9 @@ impl Task {
             let due = until(self.keeper.next());
             tokio::select! {
                 biased;
-                () = &mut closed => return self.close(),
+                why = &mut ended => return self.close(&why),
                 command = self.commands.recv() => match command {
-                    None => return self.close(),
+                    None => return self.close(&Error::Closed),
                     Some(command) => self.command(command),
                 },
                 event = self.link.next() => match event {
@@ -165,7 +163,7 @@ impl Task {
     }
 
     fn answer(&mut self, response: pb::LeaseKeepAliveResponse) {
-        if let Err(error) = self.core.check_cluster(response.header.as_ref()) {
+        if let Err(error) = self.link.check_cluster(response.header.as_ref()) {
             return self.keeper.lose_all(&error);
         }
         self.link.on_accepted();
@@ -243,10 +241,11 @@ impl Task {
         self.link.reopen_after(pause);
     }
 
-    /// Reports all leases as lost and unregisters the task, after the client was closed.
-    fn close(mut self) {
+    /// Reports all leases as lost and unregisters the task, after the client was closed or its
+    /// cluster has got a new ID.
+    fn close(mut self, why: &Error) {
         loop {
-            self.keeper.lose_all(&Error::Closed);
+            self.keeper.lose_all(why);
             if self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }

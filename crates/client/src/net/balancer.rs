@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use etch_tls::DialFault;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -27,6 +28,8 @@ pub(crate) struct Balancer {
     changed: Arc<Notify>,
     pub dialer: Arc<Dialer>,
     dial_timeout: Duration,
+    /// The runtime of the connections.
+    pub runtime: Handle,
 }
 
 /// An endpoint with its connection.
@@ -46,6 +49,7 @@ impl Balancer {
             changed: Arc::new(Notify::new()),
             dialer: Arc::new(dialer),
             dial_timeout,
+            runtime: Handle::current(),
         };
         balancer.replace(addresses);
         balancer
@@ -86,7 +90,7 @@ impl Balancer {
 
     fn start(&self, address: Address) -> Arc<Endpoint> {
         let changed = self.changed.clone();
-        Endpoint::start(address, self.dialer.clone(), self.dial_timeout, changed)
+        Endpoint::start(address, self.dialer.clone(), self.dial_timeout, changed, &self.runtime)
     }
 
     /// Picks a connected endpoint, waiting up to the dial timeout. `avoid` is picked only if no
@@ -117,6 +121,15 @@ impl Balancer {
             Some(Picked { endpoint: endpoint.clone(), sender })
         };
         self.wait(now, || vec![why_of(endpoint)]).await
+    }
+
+    /// Returns the error for a call that has timed out, if none of `endpoints` is connected and an
+    /// attempt to connect has failed. etch's own programs report the timeout instead, as etcd's do.
+    pub fn dial_failure(&self, endpoints: &[Arc<Endpoint>]) -> Option<Error> {
+        let has_failed = endpoints.iter().all(|endpoint| endpoint.sender().is_none())
+            && endpoints.iter().any(|endpoint| !endpoint.why().0.is_empty());
+        (has_failed && !self.dialer.is_typed)
+            .then(|| self.dialer.no_endpoint(endpoints.iter().map(why_of).collect()))
     }
 
     async fn wait(

@@ -54,9 +54,8 @@ pub enum Route {
 #[derive(Debug)]
 pub(crate) struct Dialer {
     route: Route,
-    /// Whether connection failures are reported as `Error::Unreachable`, with a typed cause for
-    /// each endpoint, instead of `Error::NoEndpoint`.
-    is_typed: bool,
+    /// Whether the client comes from `Client::connect_typed`.
+    pub is_typed: bool,
     tls: Tls,
     /// The last valid TLS configuration.
     last_good: LastGood<Arc<ClientConfig>>,
@@ -272,6 +271,20 @@ impl Head {
     }
 }
 
+impl Sniff {
+    /// Reports a write to a connection that the server has closed as `done`, so that `h2` goes on to
+    /// read until the end. The server's last GOAWAY tells which requests can be sent again.
+    fn unless_closed<T>(&self, written: Poll<io::Result<T>>, done: T) -> Poll<io::Result<T>> {
+        let is_greeted = self.head.seen.is_none();
+        match ready!(written) {
+            Err(error) if is_greeted && error.kind() == io::ErrorKind::BrokenPipe => {
+                Poll::Ready(Ok(done))
+            }
+            other => Poll::Ready(other),
+        }
+    }
+}
+
 impl AsyncRead for Sniff {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -291,7 +304,8 @@ impl AsyncWrite for Sniff {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.unless_closed(written, buf.len())
     }
 
     fn poll_write_vectored(
@@ -299,7 +313,8 @@ impl AsyncWrite for Sniff {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.unless_closed(written, bufs.iter().map(|buf| buf.len()).sum())
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -307,7 +322,8 @@ impl AsyncWrite for Sniff {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.unless_closed(flushed, ())
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use etch_tls::DialFault;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -89,6 +90,7 @@ impl Endpoint {
         dialer: Arc<Dialer>,
         limit: Duration,
         changed: Arc<Notify>,
+        runtime: &Handle,
     ) -> Arc<Endpoint> {
         let limit = if limit.is_zero() { DEFAULT_DIAL_TIMEOUT } else { limit };
         let dialing = Dialing { address: address.clone(), dialer, limit };
@@ -109,7 +111,7 @@ impl Endpoint {
         });
         // The reference is weak, so that dropping the endpoint ends the task.
         let keep = keep(Arc::downgrade(&endpoint), dialing, replaced);
-        *endpoint.task.lock().unwrap_or_else(PoisonError::into_inner) = Some(tokio::spawn(keep));
+        *endpoint.task.lock().unwrap_or_else(PoisonError::into_inner) = Some(runtime.spawn(keep));
         endpoint
     }
 

@@ -34,7 +34,7 @@ pub struct Barrier {
 impl Barrier {
     /// Creates a handle for the barrier called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> Barrier {
-        Barrier { client: client.clone(), key: name.into_bytes() }
+        Barrier { client: client.seeking_leader(), key: name.into_bytes() }
     }
 
     /// Holds the barrier; [`Error::Locked`] if it is held already.
@@ -117,13 +117,13 @@ impl DoubleBarrier {
     }
 
     async fn waiters(&self) -> Result<GetResponse> {
-        let all = self.session.client().get(self.key("/waiters")).prefix();
+        let all = self.session.client().seeking_leader().get(self.key("/waiters")).prefix();
         all.sort(SortTarget::Create, SortOrder::Ascend).await
     }
 
     /// Waits for all participants; [`Error::Locked`] if the barrier is full.
     pub async fn enter(&mut self) -> Result<()> {
-        let client = self.session.client().clone();
+        let client = self.session.client().seeking_leader();
         if self.waiters().await?.kvs.len() >= self.count {
             return Err(Error::Locked);
         }
@@ -141,10 +141,7 @@ impl DoubleBarrier {
                 return Ok(());
             }
         }
-        tokio::select! {
-            waited = self.until_ready(&client, created) => waited?,
-            why = self.session.lost() => return Err(why),
-        }
+        self.session.unless_lost(self.until_ready(&client, created)).await?;
         self.mine = Some((key, cleanup));
         Ok(())
     }
@@ -162,7 +159,7 @@ impl DoubleBarrier {
 
     /// Leaves the barrier, and waits until all participants have left.
     pub async fn leave(&mut self) -> Result<()> {
-        let client = self.session.client().clone();
+        let client = self.session.client().seeking_leader();
         let mut mine = self.mine.take();
         loop {
             let waiters = self.waiters().await?;

@@ -31,7 +31,7 @@ pub struct Queue {
 impl Queue {
     /// Creates a handle for the queue called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> Queue {
-        Queue { client: client.clone(), prefix: name.into_bytes() }
+        Queue { client: client.seeking_leader(), prefix: name.into_bytes() }
     }
 
     /// Adds an item at the end.
@@ -75,7 +75,7 @@ impl PriorityQueue {
     /// Creates a handle for the queue called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> PriorityQueue {
         let prefix = [&name.into_bytes()[..], b"/"].concat().into();
-        PriorityQueue { client: client.clone(), prefix }
+        PriorityQueue { client: client.seeking_leader(), prefix }
     }
 
     /// Adds an item.

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::QueueKey;
 use crate::bytes::IntoBytes;
-use crate::concurrency::{Cleanup, Session, wait_for_older};
-use crate::error::{Error, Result};
+use crate::concurrency::{Cleanup, Session, wait_for_turn};
+use crate::error::Result;
 
 /// A distributed read-write lock. A waiting writer blocks later readers.
 ///
@@ -27,7 +27,7 @@ pub struct RwLock {
     prefix: Bytes,
 }
 
-/// A held lock. Dropping it unlocks in the background.
+/// A held lock, which keeps its session alive. Dropping the guard unlocks in the background.
 #[derive(Debug)]
 #[must_use = "dropping it unlocks"]
 pub struct RwGuard {
@@ -56,15 +56,17 @@ impl RwLock {
         let under = |name: &str| Bytes::from([&self.prefix[..], name.as_bytes()].concat());
         let QueueKey { key, created, cleanup } =
             QueueKey::take(&self.session, &under(kind)).await?;
-        wait_for_older(&self.session, &under(wait_for), created - 1).await?;
-        match self.session.client().get(&key).await?.kvs.first() {
-            Some(kv) if kv.create_revision == created => Ok(RwGuard { created, cleanup }),
-            _ => Err(Error::LeaseLost(self.session.lease())),
-        }
+        wait_for_turn(&self.session, &under(wait_for), &key, created).await?;
+        Ok(RwGuard { created, cleanup })
     }
 }
 
 impl RwGuard {
+    /// The session that holds the lock. The lock is gone when [`Session::lost`] resolves.
+    pub fn session(&self) -> &Session {
+        self.cleanup.session()
+    }
+
     /// The fencing token: a number that grows with each holder.
     pub fn fencing(&self) -> i64 {
         self.created

@@ -30,7 +30,7 @@ impl CoreWatcher {
         let core = self.core.clone();
         let hub = self.hub.clone();
         let run = |options, commands| Task::new(core, hub, options, commands).run();
-        self.hub.send(options, "watches", run, |sender| {
+        self.hub.send(&self.core, options, "watches", run, |sender| {
             let _ = sender.send(command(sender));
         });
     }
@@ -43,14 +43,9 @@ impl Watcher for CoreWatcher {
         self.send(options, |commands| {
             Command::Watch(Box::new(New { spec, made, commands: commands.clone() }))
         });
+        let core = self.core.clone();
         Box::pin(async move {
-            let waiting = async { waiting.await.unwrap_or(Err(Error::Closed)) };
-            match limit {
-                None => waiting.await,
-                Some(limit) => tokio::time::timeout(limit, waiting)
-                    .await
-                    .unwrap_or(Err(Error::Deadline { sent: true })),
-            }
+            core.within(limit, async { waiting.await.unwrap_or(Err(Error::Closed)) }).await
         })
     }
 

@@ -102,7 +102,7 @@ impl Cursor {
 }
 
 /// The revision at which an event happened.
-pub(super) fn revision_of(event: &Event) -> i64 {
+pub(crate) fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 

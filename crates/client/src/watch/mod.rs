@@ -16,12 +16,14 @@ use futures_core::Stream;
 use pb::watch_create_request::FilterType;
 
 pub(crate) use self::core::CoreWatcher;
+pub(crate) use cursor::revision_of;
 
 use crate::bytes::IntoBytes;
 use crate::call::CallOptions;
 use crate::client::Client;
 use crate::error::Result;
-use crate::kv::{BoxFuture, BoxStream, key_options};
+use crate::kv::{BoxFuture, key_options};
+use crate::sync_stream::SyncStream;
 
 /// The default size of a watch's buffer, in events.
 const BUFFER: usize = 4096;
@@ -47,12 +49,14 @@ pub struct WatchSpec {
     pub buffer: usize,
     /// The behaviour when the buffer is full.
     pub overflow: Overflow,
+    /// Whether the running watch resumes on a new stream. Otherwise it ends with its stream.
+    pub(crate) resumes: bool,
 }
 
 impl WatchSpec {
     /// Creates the options for this request, with the default buffer size and overflow behaviour.
     pub fn new(create: pb::WatchCreateRequest) -> WatchSpec {
-        WatchSpec { create, buffer: BUFFER, overflow: Overflow::default() }
+        WatchSpec { create, buffer: BUFFER, overflow: Overflow::default(), resumes: true }
     }
 }
 
@@ -118,7 +122,7 @@ impl WatchResponse {
 #[must_use = "dropping it ends the watch"]
 pub struct WatchStream {
     created: pb::ResponseHeader,
-    responses: BoxStream<Result<WatchResponse>>,
+    responses: SyncStream<Result<WatchResponse>>,
 }
 
 debug_fields!(WatchStream { created });
@@ -129,7 +133,7 @@ impl WatchStream {
         created: pb::ResponseHeader,
         responses: impl Stream<Item = Result<WatchResponse>> + Send + 'static,
     ) -> WatchStream {
-        WatchStream { created, responses: Box::pin(responses) }
+        WatchStream { created, responses: SyncStream::new(responses) }
     }
 
     /// Returns the header of the response that confirmed the watch. Without a start revision, the
@@ -140,7 +144,7 @@ impl WatchStream {
 
     /// The next response; `None` once the watch has ended.
     pub async fn next(&mut self) -> Option<Result<WatchResponse>> {
-        std::future::poll_fn(|cx| self.responses.as_mut().poll_next(cx)).await
+        std::future::poll_fn(|cx| self.responses.poll_next(cx)).await
     }
 }
 
@@ -148,7 +152,7 @@ impl Stream for WatchStream {
     type Item = Result<WatchResponse>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.responses.as_mut().poll_next(cx)
+        self.responses.poll_next(cx)
     }
 }
 
@@ -237,9 +241,9 @@ impl Watch {
         self
     }
 
-    /// Moves the watch away from a member that is cut off from the cluster, and so gets no events.
-    pub(crate) fn seek_leader(mut self) -> Watch {
-        self.options.seeks_leader = true;
+    /// Ends the running watch with a transient error when its stream is replaced.
+    pub(crate) fn end_with_stream(mut self) -> Watch {
+        self.spec.resumes = false;
         self
     }
 }
@@ -259,7 +263,8 @@ impl Client {
     ///
     /// After a lost connection the watch resumes on any endpoint, and delivers every event once and in order. It ends
     /// with an error if its history is compacted, the server refuses it, a required leader is missing, its buffer
-    /// overflows with [`Overflow::Fail`], or the client is closed.
+    /// overflows with [`Overflow::Fail`], the cluster gets a new ID, or the client is closed.
+    /// [`Client::follow_prefix`] continues after errors.
     pub fn watch(&self, key: impl IntoBytes) -> Watch {
         let create = pb::WatchCreateRequest { key: key.into_bytes(), ..Default::default() };
         Watch {

@@ -43,6 +43,8 @@ struct Entry {
     queue: Arc<Queue>,
     buffer: usize,
     overflow: Overflow,
+    /// See [`WatchSpec::resumes`].
+    resumes: bool,
     state: State,
     /// The reply channel of the caller that waits for the watch, and the command sender for the
     /// watch's reader. `None` once the server has first confirmed the watch.
@@ -106,20 +108,20 @@ impl Task {
         }
     }
 
-    /// Runs until no watch is left, or the client is closed.
+    /// Runs until no watch is left, the client is closed, or its cluster has a new ID.
     pub async fn run(mut self) {
         let core = self.core.clone();
-        let closed = core.until_closed();
-        tokio::pin!(closed);
+        let ended = core.until_ended(self.options.epoch);
+        tokio::pin!(ended);
         loop {
             if self.entries.is_empty() && self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }
             tokio::select! {
                 biased;
-                () = &mut closed => return self.close(),
+                why = &mut ended => return self.close(&why),
                 command = self.commands.recv() => match command {
-                    None => return self.close(),
+                    None => return self.close(&Error::Closed),
                     Some(command) => self.command(command),
                 },
                 event = self.link.next() => match event {
@@ -161,6 +163,7 @@ impl Task {
             queue: Arc::default(),
             buffer: new.spec.buffer,
             overflow: new.spec.overflow,
+            resumes: new.spec.resumes,
             state: State::Wanted,
             made: Some((new.made, new.commands)),
         };
@@ -206,6 +209,9 @@ impl Task {
     fn reset(&mut self) {
         self.requested.clear();
         self.ids.clear();
+        for (_, entry) in self.entries.extract_if(.., |_, e| !e.resumes && e.made.is_none()) {
+            entry.queue.end(Error::Unknown("the watch's stream has ended".into()));
+        }
         for entry in self.entries.values_mut().filter(|e| e.state != State::Parked) {
             entry.state = State::Wanted;
         }
@@ -227,6 +233,9 @@ impl Task {
         let is_final = self.options.require_leader && error.is(EtcdError::NoLeader);
         let is_for_voters = self.core.is_for_voters(&error);
         let may_go_on = error.is_transient() || is_for_voters;
+        if may_go_on {
+            self.link.suspect_endpoint();
+        }
         if !may_go_on || is_final {
             return self.end_all(&error);
         }
@@ -234,7 +243,6 @@ impl Task {
         if error.unreachable().is_some() || (is_for_voters && are_all_tried) {
             self.end_new(&error);
         }
-        self.link.suspect_endpoint();
         self.failures += 1;
         tracing::debug!(%error, watches = self.entries.len(), "the watch stream broke");
         metrics::counter!("etch_client_watch_streams_broken_total").increment(1);
@@ -245,7 +253,7 @@ impl Task {
     }
 
     async fn response(&mut self, response: pb::WatchResponse) {
-        if let Err(error) = self.core.check_cluster(response.header.as_ref()) {
+        if let Err(error) = self.link.check_cluster(response.header.as_ref()) {
             return self.end_all(&error);
         }
         if response.created {
@@ -368,10 +376,11 @@ impl Task {
         }
     }
 
-    /// Ends all watches and unregisters the task, after the client was closed.
-    fn close(mut self) {
+    /// Ends all watches and unregisters the task, after the client was closed or its
+    /// cluster has got a new ID.
+    fn close(mut self, why: &Error) {
         loop {
-            self.end_all(&Error::Closed);
+            self.end_all(why);
             if self.hub.unregister(&self.options, &mut self.commands) {
                 return;
             }

@@ -69,7 +69,7 @@ fn the_examples_run() {
         let out = example(&server, "quick_start", &[]).await;
         assert!(out.contains("fruit/pear = 5") && out.contains("changed: true"), "{out}");
         let out = example(&server, "config_reload", &[]).await;
-        assert!(out.ends_with("in the end: {\"level\": \"stop\"}\n"), "{out}");
+        assert!(out.ends_with("in the end: {b\"app/config/level\": b\"stop\"}\n"), "{out}");
         let out = example(&server, "leader_election", &[]).await;
         assert_eq!(out.matches(" leads, at revision").count(), 3, "{out}");
         let out = example(&server, "lock_fencing", &[]).await;

@@ -3,11 +3,8 @@
 
 use std::time::Duration;
 
-use crate::common::{
-    Kind, LIMIT, Mock, Mode, Proxy, Server, each, run, server::closed_endpoint, until,
-};
-use etch_client::concurrency::Session;
-use etch_client::{Client, Code, Config, Error, EtcdError, Tls, pb};
+use crate::common::{Kind, Mock, Mode, Proxy, Server, each, run, server::closed_endpoint, until};
+use etch_client::{Client, Code, Config, Error, EtcdError, Route, Tls, pb};
 
 const SHORT: Duration = Duration::from_secs(2);
 
@@ -26,7 +23,20 @@ fn nobody_there_is_no_endpoint() {
             );
             assert!(!error.may_have_happened());
         }
-        let late = client.put("a", "1").timeout(Duration::from_millis(50)).await;
+        let hasty = client.with_timeout(Duration::from_millis(50));
+        for error in [
+            hasty.put("a", "1").await.err(),
+            hasty.watch("a").await.err(),
+            hasty.lease_keep_alive(7).await.err(),
+        ] {
+            let is_named =
+                matches!(&error, Some(Error::NoEndpoint(why)) if why.contains("refused"));
+            assert!(is_named, "{error:?}");
+        }
+        // The tools print what etcd's tools print.
+        let config = Config::new([closed_endpoint()]);
+        let tool = Client::connect_typed(config, Route::Direct).await.expect("a client");
+        let late = tool.put("a", "1").timeout(Duration::from_millis(200)).await;
         assert_eq!(late, Err(Error::Deadline { sent: false }));
     });
 }
@@ -278,26 +288,13 @@ fn writes_wait_for_a_server_that_restarts() {
         server.kill();
         until("the connection is gone", || async {
             let short = Duration::from_millis(20);
-            client.put("b", "1").timeout(short).await == Err(Error::Deadline { sent: false })
+            matches!(client.put("b", "1").timeout(short).await, Err(Error::NoEndpoint(_)))
         })
         .await;
         server.spawn();
         client.put("a", "2").await.expect("put");
         let answer = client.get("a").await.expect("get");
         assert_eq!((&answer.kvs[0].value[..], answer.kvs[0].version), (&b"2"[..], 2));
-    });
-}
-
-#[test]
-fn another_cluster_at_the_same_address_is_noticed() {
-    each(async |server| {
-        let other = Server::start(server.kind).await;
-        let kind = server.kind;
-        let client = server.client().await;
-        client.put("a", "1").await.expect("put");
-        client.set_endpoints([other.endpoint.as_str()]).expect("an endpoint");
-        let error = client.get("a").await.expect_err("another cluster");
-        assert!(matches!(error, Error::ClusterMismatch { .. }), "{kind:?}: {error:?}");
     });
 }
 
@@ -336,48 +333,6 @@ fn the_last_clone_ends_connections_and_tasks() {
         assert!(tasks() > 0);
         drop(client);
         until("no task is left", || async { tasks() == 0 }).await;
-    });
-}
-
-/// When a runtime shuts down, its watches and keep-alives end with an error, so readers in another
-/// runtime do not hang.
-#[test]
-fn what_a_runtime_renews_and_watches_ends_with_it() {
-    let runtime = || {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        builder.worker_threads(1).enable_all().build().expect("a runtime")
-    };
-    let lasting = runtime();
-    let short = runtime();
-    let server = lasting.block_on(Mock::start(async |mut call| match call.number {
-        1 => {
-            while let Some(request) = call.next::<pb::LeaseKeepAliveRequest>().await {
-                let id = request.id;
-                call.say(&pb::LeaseKeepAliveResponse { id, ttl: 10_000, ..Default::default() });
-            }
-        }
-        _ => {
-            call.next::<pb::WatchRequest>().await.expect("a request");
-            call.say(&pb::WatchResponse { created: true, ..Default::default() });
-            // Keep the call open until the client ends the stream.
-            call.next::<pb::WatchRequest>().await;
-        }
-    }));
-    let client = lasting.block_on(crate::common::client(&server.endpoint));
-    let (mut watch, mut kept, session) = short.block_on(async {
-        let watch = client.watch("a").await.expect("a watch");
-        let kept = client.lease_keep_alive(7).await.expect("kept");
-        let session = Session::new(&client).lease(7).await.expect("a session");
-        (watch, kept, session)
-    });
-    assert!(!session.is_lost());
-    drop(short);
-    assert!(session.is_lost());
-    lasting.block_on(async {
-        let ends = async { (watch.next().await, kept.lost().await) };
-        let ends = tokio::time::timeout(LIMIT, ends).await.expect("nothing hangs");
-        assert_eq!(ends, (Some(Err(Error::Closed)), Error::Closed));
-        drop(client.watch("a").await.expect("another watch"));
     });
 }
 

@@ -56,6 +56,8 @@ fn a_token_is_fetched_and_renewed_for_calls_and_streams() {
         server.kill();
         server.spawn();
         let alice = alice.with_timeout(Duration::from_secs(20));
+        // A write could still use the dead connection, and would not be repeated.
+        alice.get("w/a").await.expect("with a new token");
         alice.put("w/a", "2").await.expect("with a new token");
         let response = watch.next().await.expect("goes on").expect("no error");
         assert_eq!(response.events[0].kv.as_ref().expect("a key").value, "2");

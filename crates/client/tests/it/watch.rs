@@ -229,7 +229,7 @@ fn what_cannot_be_watched_is_refused() {
         let error = alone.watch("a").await.expect_err("nobody there");
         assert!(matches!(error, Error::NoEndpoint(_)), "{error:?}");
         let late = alone.watch("a").timeout(Duration::from_millis(20)).await.err();
-        assert!(matches!(late, Some(Error::Deadline { .. })), "{late:?}");
+        assert!(matches!(late, Some(Error::NoEndpoint(_))), "{late:?}");
     });
 }
 

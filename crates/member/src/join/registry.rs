@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use etch_client::{Client, Error, KeyValue, Tls};
+use etch_client::{Client, Error, KeyValue, Route, Tls};
 use etch_config::Discovery;
 use etch_net::InitialCluster;
 use etch_os::logging::Logger;
@@ -80,7 +80,7 @@ struct Service<'a> {
 impl Service<'_> {
     async fn connect(&self) -> Result<Client, Failure> {
         let config = client_config(self.discovery, self.log);
-        Client::connect(config).await.map_err(|error| match error {
+        Client::connect_typed(config, Route::Environment).await.map_err(|error| match error {
             Error::Invalid(_) | Error::Refused(_) => Failure::Permanent(error.to_string()),
             other => Failure::Temporary("connect", other.to_string()),
         })

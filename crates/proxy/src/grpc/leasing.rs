@@ -108,15 +108,20 @@ impl Leasing {
         let options = options(call, token.or(stand_in));
         let answer = match method {
             Method::Range => {
-                answered(message, async |request| kv.range(options, request).await).await
+                answered(call, message, async |request| kv.range(options, request).await).await
             }
-            Method::Put => answered(message, async |request| kv.put(options, request).await).await,
+            Method::Put => {
+                answered(call, message, async |request| kv.put(options, request).await).await
+            }
             Method::DeleteRange => {
-                answered(message, async |request| kv.delete_range(options, request).await).await
+                answered(call, message, async |request| kv.delete_range(options, request).await)
+                    .await
             }
             Method::Txn => {
-                answered(message, async |request: pb::TxnRequest| kv.txn(options, request).await)
-                    .await
+                answered(call, message, async |request: pb::TxnRequest| {
+                    kv.txn(options, request).await
+                })
+                .await
             }
             _ => return None,
         };
@@ -154,11 +159,21 @@ fn reads(method: Method, message: Bytes) -> Vec<(Bytes, Bytes)> {
 }
 
 async fn answered<Q: Message + Default + Name, A: Message>(
+    call: &CallInfo,
     message: Bytes,
     ask: impl AsyncFnOnce(Q) -> etch_client::Result<A>,
 ) -> Result<Bytes, Status> {
     let request = decode::<Q>(&message)?;
-    let answer = ask(request).await.map_err(|error| super::status(&error))?;
+    let answer = ask(request).await.map_err(|error| {
+        // A timeout has the code `DeadlineExceeded`, even if no member could be reached.
+        let is_late = call.deadline().is_some_and(|deadline| deadline <= Instant::now());
+        match error {
+            etch_client::Error::NoEndpoint(_) if is_late => {
+                super::status(&etch_client::Error::Deadline { sent: false })
+            }
+            other => super::status(&other),
+        }
+    })?;
     Ok(answer.encode_to_vec().into())
 }
 

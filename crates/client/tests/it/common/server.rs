@@ -43,7 +43,8 @@ pub struct Server {
     args: Vec<String>,
     /// The running server. Dropping this value stops the server as in a crash.
     running: Option<Box<dyn Any + Send + Sync>>,
-    _held: (TempDir, ReservedPort),
+    dir: TempDir,
+    _port: ReservedPort,
 }
 
 impl Server {
@@ -76,7 +77,7 @@ impl Server {
             "--log-level=fatal".to_owned(),
         ];
         args.extend(more.iter().map(|&flag| flag.to_owned()));
-        let mut server = Server { kind, endpoint, args, running: None, _held: (dir, port) };
+        let mut server = Server { kind, endpoint, args, running: None, dir, _port: port };
         server.spawn();
         server.wait().await;
         server
@@ -119,6 +120,14 @@ impl Server {
     /// Stops the server at once, as `kill -9` does.
     pub fn kill(&mut self) {
         self.running = None;
+    }
+
+    /// Restarts the server without its data, but with the same cluster ID.
+    pub async fn wipe(&mut self) {
+        self.kill();
+        std::fs::remove_dir_all(self.dir.path().join("data")).expect("the data is removed");
+        self.spawn();
+        self.wait().await;
     }
 }
 

@@ -35,29 +35,14 @@ loop {
 Ok(()) }
 #[test] fn runs_transactions_1() { run("transactions", transactions_1); }
 async fn watches_1(client: Client) -> Outcome {
-use etch_client::{EventType, HasHeader};
-use std::collections::BTreeMap;
-
-loop {
-    tokio::time::sleep(std::time::Duration::from_millis(100)).await; // limits the retries
-    let Ok(list) = client.get("shop/config/").prefix().await else { continue };
-    let watch = client.watch("shop/config/").prefix().rev(list.revision() + 1).progress_notify();
-    let mut config: BTreeMap<_, _> = list.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
-    println!("{config:?}");
-
-    // After an error, such as a compaction, start over.
-    let Ok(mut watch) = watch.require_leader().await else { continue };
-    while let Some(Ok(response)) = watch.next().await {
-        for event in response.events {
-            let kind = event.r#type();
-            let kv = event.kv.unwrap_or_default();
-            match kind {
-                EventType::Put => config.insert(kv.key, kv.value),
-                EventType::Delete => config.remove(&kv.key),
-            };
-            println!("{config:?}");
-        }
+let mut config = std::collections::BTreeMap::new();
+let mut updates = client.follow_prefix("shop/config/");
+while let Some(update) = updates.next().await {
+    match update {
+        Ok(update) => update.apply_to(&mut config),
+        Err(error) => eprintln!("the copy may be out of date: {error}"),
     }
+    println!("{config:?}");
 }
 Ok(()) }
 #[test] fn runs_watches_1() { run("watches", watches_1); }
@@ -72,8 +57,8 @@ use etch_client::concurrency::{Mutex, Session};
 use etch_client::put;
 
 let session = Session::new(&client).ttl(10).await?;
-let guard = Mutex::new(&session, "shop/locks/report").lock().await?;
-while !session.is_lost() {
+let guard = Mutex::exclusive(&session, "shop/locks/report").lock().await?;
+while !guard.session().is_lost() {
     if let Ok(result) = client.txn().when(guard.is_owner()).then(put("shop/report", "done")).await {
         println!("written: {}", result.succeeded);
         break;

@@ -1,6 +1,10 @@
 //! Mirrors a prefix: all its keys at one revision, then every later change.
 
+mod prefix;
+
 use bytes::Bytes;
+
+pub use prefix::{PrefixStream, PrefixUpdate};
 
 use crate::bytes::IntoBytes;
 use crate::client::Client;
@@ -10,6 +14,7 @@ use crate::kv::RangeStream;
 use crate::watch::WatchStream;
 
 /// Reads a prefix for mirroring. No change between [`Syncer::base`] and [`Syncer::updates`] is missed or repeated.
+/// [`Client::follow_prefix`] also continues after errors.
 ///
 /// ```
 /// use etch_client::mirror::Syncer;

@@ -1,0 +1,138 @@
+//! A client whose cluster gets a new ID. `TestClientsSurviveRestores` runs the real restores.
+
+use std::sync::{Arc, Mutex};
+
+use etch_client::concurrency::Session;
+use etch_client::naming::{Endpoint, Manager};
+use etch_client::{Client, Config, Error, HasHeader, Route};
+use futures_util::StreamExt;
+
+use crate::common::{Proxy, Server, client, each};
+
+/// An endpoint that leads to one server, and later to another.
+struct Moving {
+    proxy: Proxy,
+    target: Arc<Mutex<String>>,
+}
+
+impl Moving {
+    async fn start(to: &Server) -> Moving {
+        let target = Arc::new(Mutex::new(to.address().to_owned()));
+        let shared = target.clone();
+        Moving { proxy: Proxy::balancer(move || shared.lock().unwrap().clone()).await, target }
+    }
+
+    async fn move_to(&self, to: &Server) {
+        *self.target.lock().unwrap() = to.address().to_owned();
+        self.proxy.cut_once().await;
+    }
+}
+
+async fn cluster_id(server: &Server) -> u64 {
+    server.client().await.get("a").await.expect("get").header().expect("a header").cluster_id
+}
+
+#[test]
+fn a_new_id_ends_what_began_under_the_old_id() {
+    each(async |old| {
+        let new = Server::start(old.kind).await;
+        let address = Moving::start(&old).await;
+        let client = client(&address.proxy.endpoint).await;
+        // Both clusters have the lease, as after a restore.
+        for server in [&old, &new] {
+            server.client().await.lease_grant(600).id(7).await.expect("grant");
+        }
+        let session = Session::new(&client).lease(7).await.expect("a session");
+        let mut kept = client.lease_keep_alive(7).await.expect("renewed");
+        let mut watch = client.watch("w").await.expect("a watch");
+        let ordered = client.ordered(1);
+        for _ in 0..5 {
+            ordered.put("a", "old").await.expect("put");
+        }
+        let cached = client.leasing("owners/").await.expect("leasing");
+        cached.get("a").await.expect("get");
+
+        address.move_to(&new).await;
+        assert_eq!(ordered.get("a").await.expect("get").count, 0);
+        assert!(session.is_lost());
+        assert_eq!(cached.get("a").await.expect("get").count, 0);
+        let (expected, found) = (cluster_id(&old).await, cluster_id(&new).await);
+        let mismatch = Error::ClusterMismatch { expected, found };
+        assert_eq!(session.lost().await, mismatch);
+        assert_eq!(kept.lost().await, mismatch);
+        assert_eq!(watch.next().await, Some(Err(mismatch)));
+
+        let session = Session::new(&client).lease(7).await.expect("a session");
+        let mut watch = client.watch("w").await.expect("a watch");
+        client.put("w", "new").await.expect("put");
+        assert!(watch.next().await.expect("an item").is_ok() && !session.is_lost());
+    });
+}
+
+#[test]
+fn a_stream_alone_notices_a_new_id() {
+    each(async |old| {
+        let new = Server::start(old.kind).await;
+        let address = Moving::start(&old).await;
+        for server in [&old, &new] {
+            server.client().await.lease_grant(15).id(7).await.expect("grant");
+        }
+        let renewing = client(&address.proxy.endpoint).await;
+        let session = Session::new(&renewing).lease(7).await.expect("a session");
+        let watching = client(&address.proxy.endpoint).await;
+        let mut watch = watching.watch("w").await.expect("a watch");
+        address.move_to(&new).await;
+        assert!(matches!(watch.next().await, Some(Err(Error::ClusterMismatch { .. }))));
+        assert!(matches!(session.lost().await, Error::ClusterMismatch { .. }));
+        for client in [renewing, watching] {
+            client.put("a", "1").await.expect("put");
+        }
+    });
+}
+
+#[test]
+fn only_an_endpoint_that_has_answered_with_the_old_id_brings_a_new_id() {
+    each(async |old| {
+        let new = Server::start(old.kind).await;
+        let address = Moving::start(&old).await;
+        let client = client(&address.proxy.endpoint).await;
+        client.get("a").await.expect("get");
+        let config = Config::new([address.proxy.endpoint.as_str()]);
+        let tool = Client::connect_typed(config, Route::Direct).await.expect("a client");
+        tool.get("a").await.expect("get");
+        let is_refused = async |client: &Client, endpoint: &str| {
+            client.set_endpoints([endpoint]).expect("an endpoint");
+            matches!(client.get("a").await, Err(Error::ClusterMismatch { .. }))
+        };
+        assert!(is_refused(&client, &new.endpoint).await);
+        let mut sets = Manager::new(&client, "cart").expect("a name").resolve();
+        assert!(matches!(sets.next().await, Some(Err(Error::ClusterMismatch { .. }))));
+        assert_eq!(sets.next().await, None);
+        assert!(!is_refused(&client, &old.endpoint).await);
+
+        // The client remembers an endpoint that was out of its list for a while.
+        address.move_to(&new).await;
+        assert!(!is_refused(&client, &address.proxy.endpoint).await);
+        assert!(!is_refused(&client, &new.endpoint).await);
+        assert!(is_refused(&client, &old.endpoint).await);
+        assert!(is_refused(&tool, &address.proxy.endpoint).await);
+    });
+}
+
+#[test]
+fn a_resolver_continues_under_a_new_id() {
+    each(async |old| {
+        let new = Server::start(old.kind).await;
+        for (server, key) in [(&old, "cart/old"), (&new, "cart/new")] {
+            let service = Manager::new(&server.client().await, "cart").expect("a name");
+            service.add(key, Endpoint::new("cart:1"), 0).await.expect("added");
+        }
+        let address = Moving::start(&old).await;
+        let client = client(&address.proxy.endpoint).await;
+        let mut sets = Manager::new(&client, "cart").expect("a name").resolve();
+        let mut keys = async || Vec::from_iter(sets.next().await.unwrap().unwrap().into_keys());
+        assert_eq!(keys().await, ["cart/old"]);
+        address.move_to(&new).await;
+        assert_eq!(keys().await, ["cart/new"]);
+    });
+}
