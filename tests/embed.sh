@@ -2,7 +2,7 @@
 # Builds and runs the example of the library as a user would: in another directory, with the last commit of this
 # repository as a git dependency, and with the newest versions of all other crates. It compiles everything anew.
 # It does so without and with the default features, and runs the tests of the library's API too. The second build has
-# the manual's patch for macOS.
+# the manual's patch.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 source="git = \"file://$root\", rev = \"$(git -C "$root" rev-parse HEAD)\""
