@@ -46,6 +46,16 @@ impl Attempt {
         Self { failure, is_temporary, error: None }
     }
 
+    /// Creates a failed attempt after which the command tries again.
+    pub fn temporary(failure: Failure) -> Self {
+        Self::new(failure, true)
+    }
+
+    /// Creates a failed attempt that ends the command.
+    pub fn permanent(failure: Failure) -> Self {
+        Self::new(failure, false)
+    }
+
     /// Creates a failed attempt from the error of a call.
     pub fn failed(error: Error) -> Self {
         let failure = fail::of_call(&error);

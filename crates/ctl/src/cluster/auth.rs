@@ -27,7 +27,7 @@ pub async fn log_in(parts: &Parts) -> Result<Client, Attempt> {
     let passwords = match parts.matches.text("password-file") {
         "" => return Attempt::login(parts.client()).await,
         path => etch_tls::text_file::read_passwords(path)
-            .map_err(|why| Attempt::new(Failure::new(exit::ERROR, why), false))?,
+            .map_err(|why| Attempt::permanent(Failure::new(exit::ERROR, why)))?,
     };
     Attempt::login(async {
         let mut client = parts.root_client(&passwords[0]).await;

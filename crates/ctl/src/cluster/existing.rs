@@ -21,6 +21,8 @@ const HOW_TO_REPLACE: &str = "To replace its data, stop all members, move their 
 
 /// The cluster that `cluster init` was asked to create.
 pub struct RequestedCluster<'a> {
+    /// The ID of the cluster that was found.
+    pub existing: u64,
     pub query: &'a InitQuery,
     /// The data to restore, as [`InitQuery::source`] describes it.
     pub source: Option<&'a str>,
@@ -30,44 +32,42 @@ pub struct RequestedCluster<'a> {
 }
 
 /// Fails unless the members form a single cluster that matches `wanted`.
-pub fn check(
-    peers: &Peers,
-    wait: Wait,
-    cluster: u64,
-    wanted: &RequestedCluster<'_>,
-) -> Result<(), Failure> {
+pub fn check(peers: &Peers, wait: Wait, wanted: &RequestedCluster<'_>) -> Result<(), Failure> {
     wait.at_most(SETTLE_TIMEOUT).retry(|| {
         let survey = peers.survey()?;
-        let checked =
-            compare(&survey, wanted, || peers.parts.runtime.block_on(has_auth(peers, &survey)));
-        checked.map_err(|(why, is_temporary)| {
-            let text = format!("cluster {cluster:x} exists already, and nothing was changed");
-            Attempt::new(Failure::new(exit::ERROR, text).because(why), is_temporary)
-        })
+        compare(&survey, wanted, || peers.parts.runtime.block_on(has_auth(peers, &survey)))
     })
 }
 
-/// Compares the existing cluster with `wanted`. The error has the reason, and whether a retry may
-/// succeed.
+impl RequestedCluster<'_> {
+    fn mismatch(&self, why: impl Into<String>) -> Failure {
+        let text = format!("cluster {:x} exists already, and nothing was changed", self.existing);
+        Failure::new(exit::ERROR, text).because(why)
+    }
+}
+
+/// Compares the existing cluster with `wanted`.
 fn compare(
     survey: &Survey,
     wanted: &RequestedCluster<'_>,
     has_auth: impl Fn() -> Option<bool>,
-) -> Result<(), (String, bool)> {
+) -> Result<(), Attempt> {
     let splits = View::new(survey, &Evidence::default()).splits();
-    let query = wanted.query;
     if !splits.is_empty() {
-        return Err((splits.join("\n"), true));
+        return Err(Attempt::temporary(wanted.mismatch(splits.join("\n"))));
     }
     if let Some(source) = wanted.source {
         check_restored(survey, wanted, source)?;
     }
-    match query.enables_auth.then(has_auth) {
+    match wanted.query.enables_auth.then(has_auth) {
         None | Some(Some(true)) => Ok(()),
-        Some(Some(false)) => Err((
+        Some(Some(false)) => Err(Attempt::permanent(wanted.mismatch(
             "its authentication is off. Give all members --auto-join-password-file, add the user root with that \
-             password, and run `etchctl auth enable`".into(), false)),
-        Some(None) => Err(("no member tells whether its authentication is on".into(), true)),
+             password, and run `etchctl auth enable`",
+        ))),
+        Some(None) => Err(Attempt::temporary(
+            wanted.mismatch("no member tells whether its authentication is on"),
+        )),
     }
 }
 
@@ -81,7 +81,7 @@ fn check_restored(
     survey: &Survey,
     wanted: &RequestedCluster<'_>,
     source: &str,
-) -> Result<(), (String, bool)> {
+) -> Result<(), Attempt> {
     let recorded = restored_from(survey);
     let query = wanted.query;
     // Older releases do not record a restore. It shows only in their revision.
@@ -94,18 +94,18 @@ fn check_restored(
         return Ok(());
     }
     if recorded == Some(source) {
-        return if wants_latest { check_still_latest(survey) } else { Ok(()) };
+        return if wants_latest { check_still_latest(survey, wanted) } else { Ok(()) };
     }
     let why = match recorded {
         Some(other) => format!("it was not restored from {source}, but from {other}"),
         None => "it was not restored".into(),
     };
-    Err((format!("{why}. {HOW_TO_REPLACE}"), wants_latest))
+    Err(Attempt::new(wanted.mismatch(format!("{why}. {HOW_TO_REPLACE}")), wants_latest))
 }
 
 /// Checks a cluster that was restored from `latest`, but is not known to continue the archive. The
 /// meaning of `latest` changes over time, so the cluster may be left from an earlier restore.
-fn check_still_latest(survey: &Survey) -> Result<(), (String, bool)> {
+fn check_still_latest(survey: &Survey, wanted: &RequestedCluster<'_>) -> Result<(), Attempt> {
     let why = if led_vitals(survey).next().is_none() {
         "it has no leader yet".to_owned()
     } else if archives(survey).any(|archive| archive.is_shared) {
@@ -120,7 +120,7 @@ fn check_still_latest(survey: &Survey) -> Result<(), (String, bool)> {
         // The members do not write to an archive, as in a practice restore.
         return Ok(());
     };
-    Err((why, true))
+    Err(Attempt::temporary(wanted.mismatch(why)))
 }
 
 /// Returns `true` if the archive holds only this cluster's history, so that the cluster already has
@@ -171,14 +171,19 @@ mod tests {
     use etch_auto_join::Status;
     use etch_auto_join::health::Archive;
 
-    use super::super::fixtures::{etch, survey, voter};
+    use super::super::fixtures::{CLUSTER, etch, survey, voter};
     use super::*;
 
     fn holds(query: &str, c: Status, has_auth: Option<bool>) -> bool {
         let query = &InitQuery::parse(query).expect("a query");
         let survey = survey([voter("a", 1, 7), voter("b", 1, 7), c].map(etch));
         let source = query.source(None);
-        let wanted = RequestedCluster { query, source: source.as_deref(), may_have_founded: false };
+        let wanted = RequestedCluster {
+            existing: CLUSTER,
+            query,
+            source: source.as_deref(),
+            may_have_founded: false,
+        };
         compare(&survey, &wanted, || has_auth).is_ok()
     }
 
@@ -198,7 +203,12 @@ mod tests {
     fn an_unconfirmed_restore_of_latest_is_neither_accepted_nor_discarded() {
         let query = &InitQuery::parse("from-archive=latest").expect("a query");
         let source = query.source(None);
-        let wanted = RequestedCluster { query, source: source.as_deref(), may_have_founded: false };
+        let wanted = RequestedCluster {
+            existing: CLUSTER,
+            query,
+            source: source.as_deref(),
+            may_have_founded: false,
+        };
         for (leader, cause) in [(0, "no leader"), (1, "no backup yet")] {
             let members = ["a", "b", "c"].map(|name| {
                 let mut status = voter(name, leader, 7);
@@ -207,7 +217,9 @@ mod tests {
                 vitals.archive = Some(Archive::default());
                 etch(status)
             });
-            let (why, is_temporary) = compare(&survey(members), &wanted, || None).unwrap_err();
+            let Attempt { failure, is_temporary, .. } =
+                compare(&survey(members), &wanted, || None).unwrap_err();
+            let why = failure.cause;
             assert!(is_temporary && why.contains(cause) && !why.contains(HOW_TO_REPLACE), "{why}");
         }
     }

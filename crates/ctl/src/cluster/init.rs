@@ -45,6 +45,16 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// normal start passes through several states that look like errors.
 const NORMAL_START: Duration = Duration::from_secs(20);
 
+/// The result of the request to create the cluster.
+enum Outcome {
+    /// The first member has confirmed that it has created the cluster.
+    Created,
+    /// The cluster with this ID existed before the command.
+    Existed(u64),
+    /// All members were empty, a request got no response, and then the cluster with this ID existed.
+    ProbablyCreated(u64),
+}
+
 /// Runs the `cluster init` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let mut query = query(matches)?;
@@ -52,65 +62,32 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let peers = Peers::new(matches)?;
     query.enables_auth |= peers.parts.matches.is_on("enable-auth");
     let query = &query;
-    let path = query.path();
     let source = query.source(snapshot.as_ref().map(|snapshot| snapshot.digest));
+    let source = source.as_deref();
     let wait = Wait::always(matches);
-    let mut unanswered = 0;
-    let mut password: Option<String> = None;
-    let (survey, existing) = wait.retry(|| {
-        let survey = peers.survey()?;
-        let founder = match founder(&survey) {
-            Ok(founder) => founder,
-            Err(CreateError::Exists(cluster)) => return Ok((survey, Some(cluster))),
-            Err(CreateError::NotYet(why)) => return Err(not_founded(why, true)),
-            Err(CreateError::Refused(why)) => return Err(not_founded(why, false)),
-        };
-        check_record(matches.text("unless-exists"))
-            .map_err(|why| not_founded(why.to_string(), false))?;
-        let post = |password: Option<&str>| {
-            peers.post(&founder.url, request(&path, password), Upload::new(snapshot.clone()))
-        };
-        let mut answer = post(password.as_deref());
-        // Root's password is sent only if the member asks for it.
-        if answer.as_ref().is_ok_and(|answer| answer.status == StatusCode::UNAUTHORIZED) {
-            password = auth::root_password(&peers.parts).map_err(|why| Attempt::new(why, false))?;
-            if password.is_some() {
-                answer = post(password.as_deref());
-            }
-        }
-        match answer {
-            Ok(CommandResponse { status: StatusCode::OK, .. }) => Ok((survey, None)),
-            Ok(CommandResponse { why, is_temporary, .. }) => {
-                Err(not_founded(format!("{}: {why}", founder.name), is_temporary))
-            }
-            Err(why) => {
-                unanswered += 1;
-                let failure = Failure::new(exit::ERROR, format!("{} did not answer", founder.name));
-                Err(Attempt::new(failure.because(why.to_string()), unanswered < MAX_UNANSWERED))
-            }
-        }
-    })?;
+    let (survey, outcome) =
+        create(&peers, wait, query, snapshot.as_ref(), matches.text("unless-exists"))?;
     // Restart `--wait-timeout`, because a restore from the archive may have used it up.
-    let wait = if query.moment.is_some() { Wait::always(matches) } else { wait };
-    if let Some(cluster) = existing {
-        let wanted =
-            RequestedCluster { query, source: source.as_deref(), may_have_founded: unanswered > 0 };
-        existing::check(&peers, wait, cluster, &wanted)?;
-    }
-    let wait = if existing.is_none() { wait.quiet_for(NORMAL_START) } else { wait };
+    let mut wait = if query.moment.is_some() { Wait::always(matches) } else { wait };
     let listed = survey.list.entries();
-    match existing {
-        Some(cluster) if unanswered == 0 => {
+    let wanted =
+        |existing, may_have_founded| RequestedCluster { existing, query, source, may_have_founded };
+    match outcome {
+        Outcome::Existed(cluster) => {
+            existing::check(&peers, wait, &wanted(cluster, false))?;
             let survey = votes::wait_for_existing(&peers, wait, cluster)?;
             warn_if_auth_is_off(&survey);
-            return print_existing(&survey, cluster, source.as_deref());
+            return print_existing(&survey, cluster, source);
         }
-        // The unanswered init request has probably created this cluster.
-        Some(cluster) => {
+        Outcome::ProbablyCreated(cluster) => {
+            existing::check(&peers, wait, &wanted(cluster, true))?;
             print_line(&format!("Cluster {cluster:x} exists."))?;
             archive::print_restored(&survey)?;
         }
-        None => print_founded(&peers, wait, listed)?,
+        Outcome::Created => {
+            wait = wait.quiet_for(NORMAL_START);
+            print_founded(&peers, wait, listed)?;
+        }
     }
     listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))?;
     // The cluster was created, so health problems are only warnings.
@@ -127,6 +104,55 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         warn_if_auth_is_off(&survey);
     }
     Ok(())
+}
+
+/// Asks the first member to create the cluster, unless a cluster exists. Also returns the last
+/// survey. `record` is the file of `--unless-exists`.
+fn create(
+    peers: &Peers,
+    wait: Wait,
+    query: &InitQuery,
+    snapshot: Option<&Snapshot>,
+    record: &str,
+) -> Result<(Survey, Outcome), Failure> {
+    let path = query.path();
+    let mut unanswered = 0;
+    let mut password: Option<String> = None;
+    wait.retry(|| {
+        let survey = peers.survey()?;
+        let founder = match founder(&survey) {
+            Ok(founder) => founder,
+            Err(CreateError::Exists(cluster)) if unanswered > 0 => {
+                return Ok((survey, Outcome::ProbablyCreated(cluster)));
+            }
+            Err(CreateError::Exists(cluster)) => return Ok((survey, Outcome::Existed(cluster))),
+            Err(CreateError::NotYet(why)) => return Err(Attempt::temporary(not_founded(why))),
+            Err(CreateError::Refused(why)) => return Err(Attempt::permanent(not_founded(why))),
+        };
+        check_record(record).map_err(|why| Attempt::permanent(not_founded(why.to_string())))?;
+        let post = |password: Option<&str>| {
+            peers.post(&founder.url, request(&path, password), Upload::new(snapshot.cloned()))
+        };
+        let mut answer = post(password.as_deref());
+        // Root's password is sent only if the member asks for it.
+        if answer.as_ref().is_ok_and(|answer| answer.status == StatusCode::UNAUTHORIZED) {
+            password = auth::root_password(&peers.parts).map_err(Attempt::permanent)?;
+            if password.is_some() {
+                answer = post(password.as_deref());
+            }
+        }
+        match answer {
+            Ok(CommandResponse { status: StatusCode::OK, .. }) => Ok((survey, Outcome::Created)),
+            Ok(CommandResponse { why, is_temporary, .. }) => {
+                Err(Attempt::new(not_founded(format!("{}: {why}", founder.name)), is_temporary))
+            }
+            Err(why) => {
+                unanswered += 1;
+                let failure = Failure::new(exit::ERROR, format!("{} did not answer", founder.name));
+                Err(Attempt::new(failure.because(why.to_string()), unanswered < MAX_UNANSWERED))
+            }
+        }
+    })
 }
 
 fn request(path: &str, password: Option<&str>) -> http::request::Builder {
@@ -185,8 +211,8 @@ fn check_record(path: &str) -> anyhow::Result<()> {
     }
 }
 
-fn not_founded(why: String, is_temporary: bool) -> Attempt {
-    Attempt::new(Failure::new(exit::ERROR, "no cluster was created").because(why), is_temporary)
+fn not_founded(why: String) -> Failure {
+    Failure::new(exit::ERROR, "no cluster was created").because(why)
 }
 
 /// Returns the member that is to create the cluster, or why no cluster may be created now.
@@ -234,7 +260,7 @@ fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Fail
         let survey = peers.survey()?;
         let cluster =
             survey.answers.get(url).and_then(ProbeResult::table).map(|(cluster, _)| cluster);
-        cluster.map(|cluster| (cluster, survey)).ok_or_else(|| Attempt::new(starts(), true))
+        cluster.map(|cluster| (cluster, survey)).ok_or_else(|| Attempt::temporary(starts()))
     })?;
     print_line(&format!("Founded cluster {cluster:x} on {name}."))?;
     archive::print_restored(&survey)

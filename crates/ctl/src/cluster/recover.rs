@@ -181,15 +181,13 @@ fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
     let name = survey.name(&plan.url);
     let status = survey.status(&plan.url);
     if let Some(reason) = status.and_then(|status| status.reason_of(ReasonKind::RecoveryFailed)) {
-        return Err(Attempt::new(Failure::new(exit::ERROR, format!("{name}: {reason}")), false));
+        return Err(Attempt::permanent(Failure::new(exit::ERROR, format!("{name}: {reason}"))));
     }
     if status.and_then(|status| status.member.as_ref()).is_some_and(|us| us.leader != 0) {
         return Ok(());
     }
-    Err(Attempt::new(
-        Failure::new(exit::ERROR, format!("{name} is still recovering the cluster")),
-        true,
-    ))
+    let text = format!("{name} is still recovering the cluster");
+    Err(Attempt::temporary(Failure::new(exit::ERROR, text)))
 }
 
 #[cfg(test)]

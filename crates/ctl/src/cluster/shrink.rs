@@ -23,7 +23,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     if matches.is_on("if-running") && !runs() {
         return print_line("No running member answers. Nothing was changed.");
     }
-    let pending = |why: String| Attempt::new(Failure::new(exit::ERROR, why), true);
+    let pending = |why: String| Attempt::temporary(Failure::new(exit::ERROR, why));
     Wait::always(matches).retry(|| {
         let survey = peers.survey()?;
         let Some(row) = next(&survey, kept).map_err(|why| pending(why.to_string()))? else {

@@ -22,7 +22,7 @@ pub fn wait(peers: &Peers, wait: Wait, founder: &str, wanted: &[Entry]) -> Resul
         for Entry { name, url } in wanted {
             match check_vote(&survey, table, url) {
                 Ok(()) if printed.insert(name) => {
-                    print_line(&format!("{name} votes.")).map_err(|f| Attempt::new(f, false))?;
+                    print_line(&format!("{name} votes.")).map_err(Attempt::permanent)?;
                 }
                 Ok(()) => {}
                 Err(why) => reasons.push(format!("{name}: {why}")),
@@ -33,7 +33,7 @@ pub fn wait(peers: &Peers, wait: Wait, founder: &str, wanted: &[Entry]) -> Resul
         }
         let text =
             "not all members vote yet; they keep trying, and `etchctl cluster status` shows them";
-        Err(Attempt::new(Failure::new(exit::ERROR, text).because(reasons.join("\n")), true))
+        Err(Attempt::temporary(Failure::new(exit::ERROR, text).because(reasons.join("\n"))))
     })
 }
 
@@ -47,7 +47,7 @@ pub fn wait_for_existing(peers: &Peers, wait: Wait, cluster: u64) -> Result<Surv
             return Ok(survey);
         }
         let text = format!("cluster {cluster:x} exists already, but not all members vote");
-        Err(Attempt::new(Failure::new(exit::ERROR, text).because(reasons.join("\n")), true))
+        Err(Attempt::temporary(Failure::new(exit::ERROR, text).because(reasons.join("\n"))))
     })
 }
 

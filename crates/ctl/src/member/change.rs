@@ -123,10 +123,10 @@ impl Cluster {
             let members = self.list()?.members;
             let may_start = awaits_start && members.iter().any(|member| member.name.is_empty());
             if may_start && matches!(name::find(word, &members), Ok(None)) {
-                return Err(Attempt::new(not_found(word, &members), true));
+                return Err(Attempt::temporary(not_found(word, &members)));
             }
             let text = |why| format!("bad member ID arg ({why}), expecting ID in Hex");
-            name::resolve(word, &members, text).map_err(|failure| Attempt::new(failure, false))
+            name::resolve(word, &members, text).map_err(Attempt::permanent)
         })
     }
 

@@ -81,7 +81,7 @@ pub fn with_client_urls(list: etch_client::pb::MemberListResponse) -> Result<Vec
     // A gRPC proxy lists members with the ID 0, and must not be mistaken for a replica.
     if us != 0 && are_equal && list.members.iter().all(|member| ![0, us].contains(&member.id)) {
         let why = "this endpoint is a read replica, and does not tell the members' client URLs; give that of a member";
-        return Err(Attempt::new(Failure::new(exit::ERROR, why), false));
+        return Err(Attempt::permanent(Failure::new(exit::ERROR, why)));
     }
     Ok(list.members)
 }
