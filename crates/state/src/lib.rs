@@ -12,6 +12,7 @@ pub mod alarm;
 mod apply;
 pub mod auth;
 pub mod configuration;
+pub mod copies;
 pub mod digest;
 mod entry;
 mod install;

@@ -95,6 +95,11 @@ impl LastRaise {
         Ok(last)
     }
 
+    /// Adds the record to a batch.
+    pub fn write(&self, batch: &mut Batch) {
+        batch.put(Bucket::Meta, KEY, serde_json::to_vec(self).expect("plain data").into());
+    }
+
     /// Returns the restore that has created `cluster`, if there was one.
     pub fn restore_of(&self, cluster: u64) -> Option<&Restore> {
         self.restore.as_ref().filter(|restore| restore.cluster == cluster)
@@ -162,8 +167,17 @@ pub fn raise_revision(
         }
         Cause::Restore(restore) => LastRaise { revision, recoveries: 0, restore },
     };
-    batch.put(Bucket::Meta, KEY, serde_json::to_vec(&record).expect("plain data").into());
+    record.write(batch);
     Ok(revision)
+}
+
+/// Records a raise to `revision` that [`offline::bump_revision`] has already committed.
+///
+/// Other members of the new cluster may have been restored by a tool that writes no record. They
+/// infer the number of recoveries, and must arrive at the same number. So it is inferred here too.
+pub fn record_bump(bumped: &Snapshot, revision: i64, batch: &mut Batch) -> io::Result<()> {
+    LastRaise { revision, ..LastRaise::read(bumped, revision)? }.write(batch);
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
 //! `bump-amount`: prints the value for `snapshot restore --bump-revision`.
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use etch_cli::{Args, Command, Failure, Matches, print_line};
 use etch_state::raise::bump_amount;
 
-use crate::{files, torn};
+use crate::{files, time, torn};
 
 const LONG: &str = "\
 Prints the number for `snapshot restore --bump-revision` that raises the revision above all revisions that clients have
@@ -29,8 +28,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let (snapshot, _lock) = files::open_to_read(Path::new(&matches.args[0]), matches)?;
     torn::check_buckets(&snapshot).map_err(|why| files::invalid(&why))?;
     let at = |unix_ms| bump_amount(&snapshot, 0, unix_ms).map_err(|why| files::invalid(&why));
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let amount = at(now.as_millis() as u64)?;
+    let amount = at(time::unix_ms())?;
     let without_clock = at(0)?;
     if amount == without_clock {
         eprintln!(

@@ -11,9 +11,11 @@ use etch_disk::backend::{self, Bolt, Damage, Snapshot};
 use etch_disk::fs::{Disk, File, Open, RealDisk, absent_as_none};
 use etch_disk::snap::Snapshotter;
 use etch_gotext as go;
+use etch_raft_node::Recovery;
+use etch_raft_node::comparison::{OUTVOTED, OUTVOTED_TEXT};
 use etch_raft_node::restore::digest;
 
-use crate::{exit, torn};
+use crate::{exit, failed, torn};
 
 /// How often a lock that another process holds is tried again.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,19 +29,50 @@ pub fn disk() -> Arc<dyn Disk> {
     Arc::new(RealDisk::new().piecewise())
 }
 
+/// `DATA-DIR/member`. The directory `member.old`, in which `--auto-join` keeps replaced data, can be
+/// given in place of a data directory.
+fn member_dir(data_dir: &Path) -> PathBuf {
+    let member = data_dir.join("member");
+    let is_set_aside = data_dir.ends_with("member.old") && matches!(member.try_exists(), Ok(false));
+    if is_set_aside { data_dir.into() } else { member }
+}
+
+/// Whether a directory has the files of a member. A permission error counts as yes, because opening
+/// the database reports it more clearly.
+pub fn has_member(data_dir: &Path) -> bool {
+    !matches!(member_dir(data_dir).try_exists(), Ok(false))
+}
+
+/// `DATA-DIR/member/snap`.
+pub fn snap_dir(data_dir: &Path) -> PathBuf {
+    member_dir(data_dir).join("snap")
+}
+
 /// `DATA-DIR/member/snap/db`.
 pub fn db_path(data_dir: &Path) -> PathBuf {
-    data_dir.join("member").join("snap").join("db")
+    snap_dir(data_dir).join("db")
 }
 
 /// The snapshot files in `DATA-DIR/member/snap`.
 pub fn snapshots(data_dir: &Path) -> Snapshotter {
-    Snapshotter::new(disk(), &data_dir.join("member").join("snap"))
+    Snapshotter::new(disk(), &snap_dir(data_dir))
 }
 
 /// `DATA-DIR/member/wal`.
 pub fn wal_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("member").join("wal")
+    member_dir(data_dir).join("wal")
+}
+
+/// Fails if the member has marked its data as damaged, or as different from the other members' data.
+pub fn check_trusted(data_dir: &Path) -> Result<(), Failure> {
+    let snap_dir = snap_dir(data_dir);
+    if is_outvoted(&snap_dir).map_err(failed)? {
+        return Err(failed(OUTVOTED_TEXT));
+    }
+    match Recovery::new(wal_dir(data_dir), snap_dir).marked(disk().as_ref()).map_err(failed)? {
+        Some(why) => Err(failed(format!("this member's data is damaged: {why}"))),
+        None => Ok(()),
+    }
 }
 
 /// Fails with etcd's error message if `path` does not exist.
@@ -83,7 +116,7 @@ pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn
 /// Returns whether the member that owns `snap_dir` was found to have different data from a majority
 /// of the voters.
 pub fn is_outvoted(snap_dir: &Path) -> io::Result<bool> {
-    snap_dir.with_file_name(etch_raft_node::comparison::OUTVOTED).try_exists()
+    snap_dir.with_file_name(OUTVOTED).try_exists()
 }
 
 /// Locks a database against servers until the returned file is dropped. With `Open::Write`, the

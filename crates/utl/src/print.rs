@@ -97,9 +97,11 @@ pub fn print(
         "json" => print_line(json),
         "fields" => print_line(fields),
         "table" => etch_cli::print(table(headings, &[row.to_vec()]).as_bytes()),
-        other => {
-            let why = format!("{other} not supported as output format");
-            Err(Failure::new(exit::BAD_FEATURE, why))
-        }
+        other => Err(unsupported(other)),
     }
+}
+
+/// Returns the failure for a valid `--write-out` that the command does not support.
+pub fn unsupported(format: &str) -> Failure {
+    Failure::new(exit::BAD_FEATURE, format!("{format} not supported as output format"))
 }

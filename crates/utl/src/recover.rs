@@ -11,7 +11,8 @@ use etch_disk::wal;
 use etch_gotext as go;
 use etch_raft_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
 
-use crate::{doctor, exit, failed, files};
+use crate::inspect::Inspected;
+use crate::{doctor, exit, failed, files, salvage, time};
 
 const LONG: &str = "\
 Removes all other members from the cluster of a stopped member, which keeps its keys and all writes in its log. It then
@@ -25,10 +26,11 @@ their old data again.
 pub fn command() -> Command {
     let short = "Makes a stopped member the only one of its cluster, after the quorum was lost";
     let wal_dir = "Path to the WAL directory (use <data-dir> if none given)";
+    let raise = "Raise the revision and compact the history, so that watching clients read everything again; needs room for a copy of the database";
     Command::new("recover <data-dir>", short, run)
         .args(Args::Exactly(1))
-        .flags(vec![Flag::text("wal-dir", "", wal_dir)])
-        .example("  etchutl recover /var/lib/etcd")
+        .flags(vec![Flag::text("wal-dir", "", wal_dir), Flag::switch("raise-revision", raise)])
+        .example("  etchutl recover /var/lib/etcd --raise-revision")
         .long(LONG)
 }
 
@@ -47,27 +49,73 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let why = format!("there is no WAL in {}; see --wal-dir", wal_dir.display());
         return Err(Failure::new(exit::ERROR, why));
     }
+    let snap_dir = files::snap_dir(dir);
     let recovery = Recovery {
         may_create: false,
-        force_new_cluster: true,
         // Keep as few applied entries in memory as possible.
         memory: MemoryShares(0),
-        ..Recovery::new(&wal_dir, dir.join("member").join("snap"))
+        ..Recovery::new(&wal_dir, &snap_dir)
     };
-    let recovered = recovery.open(&files::disk());
-    let Recovered { identity, forced, wal, .. } =
-        recovered.map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
-    wal.close().map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
-    keep_owner(&wal_dir)
-        .map_err(|why| Failure::new(exit::ERROR, go::io_error("chown", &wal_dir, &why)))?;
-    forced.map_or(Ok(()), |forced| print(identity, &forced))
+    let result = match matches.is_on("raise-revision") {
+        true => recover_and_raise(dir, recovery, matches),
+        false => force(recovery),
+    };
+    // A failed recovery may have left new files too.
+    let owned = [wal_dir, snap_dir].iter().try_for_each(|dir| {
+        keep_owner(dir).map_err(|why| failed(go::io_error("chown", dir, &why)))
+    });
+    let (identity, forced, revision) = result?;
+    owned?;
+    print(identity, &forced, revision)
 }
 
-/// Changes the owner of root-owned WAL files to the directory's owner. Recovery may have created a
-/// segment, which the server must be able to write.
-fn keep_owner(wal_dir: &Path) -> io::Result<()> {
-    let owner = fs::metadata(wal_dir)?;
-    for entry in fs::read_dir(wal_dir)? {
+/// The member, what the recovery has done to its log, and the revision if it was raised.
+type Outcome = (Identity, Forced, Option<i64>);
+
+/// Appends the removal of the other members to the log, as `--force-new-cluster` does.
+fn force(recovery: Recovery) -> Result<Outcome, Failure> {
+    let recovered = Recovery { force_new_cluster: true, ..recovery }.open(&files::disk());
+    let Recovered { identity, forced, wal, .. } = recovered.map_err(failed)?;
+    wal.close().map_err(failed)?;
+    Ok((identity, forced.ok_or_else(|| failed("the log has no cluster"))?, None))
+}
+
+/// Builds a new database with a raised revision, as `etchctl cluster recover` does.
+fn recover_and_raise(
+    dir: &Path,
+    recovery: Recovery,
+    matches: &Matches,
+) -> Result<Outcome, Failure> {
+    files::check_trusted(dir)?;
+    let disk = files::disk();
+    // The closure releases the lock, which the recovery takes again.
+    let (position, commit) =
+        Inspected::of_directory(dir, matches).map(|it| (it.position, it.commit))?;
+    let mut stored =
+        recovery.inspect(disk.as_ref()).ok_or_else(|| failed("the log cannot be read"))?;
+    let identity = Identity { member: stored.id, cluster: stored.cluster };
+    let us = stored.members.remove(&stored.id).ok_or_else(|| {
+        failed(format!(
+            "member {:x} is not in its own list of members; save its data with `etchutl salvage`, and restore that file",
+            stored.id
+        ))
+    })?;
+    let recovery = Recovery { new_member: us, state: salvage::state_config(), ..recovery };
+    let revision = recovery.recover_alone(&disk, (position.term, position.index), time::unix_ms());
+    let forced = Forced {
+        wal_commit: commit,
+        commit: position.index,
+        uncommitted: position.index.saturating_sub(commit),
+        removed: stored.members.into_values().collect(),
+    };
+    Ok((identity, forced, Some(revision.map_err(failed)?)))
+}
+
+/// Changes the owner of root-owned files to the directory's owner. The server must be able to write
+/// the files that the recovery has created.
+fn keep_owner(dir: &Path) -> io::Result<()> {
+    let owner = fs::metadata(dir)?;
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
         if metadata.is_file() && metadata.uid() == 0 && owner.uid() != 0 {
@@ -77,7 +125,11 @@ fn keep_owner(wal_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn print(Identity { member, cluster }: Identity, forced: &Forced) -> Result<(), Failure> {
+fn print(
+    Identity { member, cluster }: Identity,
+    forced: &Forced,
+    revision: Option<i64>,
+) -> Result<(), Failure> {
     for removed in &forced.removed {
         print_line(&format!("Removed member {:x} ({})", removed.id, removed.listed()))?;
     }
@@ -87,6 +139,9 @@ fn print(Identity { member, cluster }: Identity, forced: &Forced) -> Result<(), 
         count => {
             print_line(&format!("Kept {count} log entries that were not known to be committed"))?
         }
+    }
+    if let Some(revision) = revision {
+        print_line(&format!("Raised the revision to {revision}"))?;
     }
     print_line(&format!(
         "Member {member:x} is the only member of cluster {cluster:x}. Start it with its usual settings."

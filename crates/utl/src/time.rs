@@ -1,4 +1,6 @@
-//! Converts between nanoseconds since 1970 and Go's JSON time format (RFC 3339 with nanoseconds).
+//! Reads the clock, and converts between nanoseconds since 1970 and Go's JSON time format (RFC 3339 with nanoseconds).
+
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -11,6 +13,11 @@ pub const ZERO: i128 = -62_135_596_800 * SECOND;
 const FIRST: i128 = -62_167_219_200 * SECOND;
 /// The latest time that RFC 3339 can express: the end of the year 9999.
 const LAST: i128 = 253_402_300_800 * SECOND - 1;
+
+/// Returns the current time in milliseconds since 1970.
+pub fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
 
 /// Reads a time such as `2016-04-01T09:30:00.25+02:00`.
 pub fn parse(text: &str) -> Option<i128> {

@@ -17,6 +17,7 @@ use super::load::{CompactionMarks, FINISHED, SCHEDULED};
 use super::store::put_meta_revision;
 use super::tree::{Tree, revision_of};
 use super::{KeyValue, Paging, Revision, Store, View as _, WALK, resolve};
+use crate::raise::LastRaise;
 use crate::{State, StateConfig, offline};
 
 /// The batch size in bytes at which the copy is committed.
@@ -148,6 +149,11 @@ fn copy_live(
 ) -> io::Result<Losses> {
     let (root, revision) = newest_root(store)?;
     let mut batch = copy_tables(&root)?;
+    // The copy lacks the empty rows by which an unrecorded raise is found.
+    let last_raise = LastRaise::read(&root, revision)?;
+    if last_raise != LastRaise::default() {
+        last_raise.write(&mut batch);
+    }
     let tree = Tree::new(root);
     let live = live_versions(store, revision)?;
     let count = live.len();
