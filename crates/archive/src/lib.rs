@@ -31,6 +31,7 @@ mod maintainer;
 mod member;
 mod moment;
 mod origin;
+mod position;
 mod prune;
 mod replay;
 mod restore;

@@ -40,6 +40,7 @@ pub use agent::run;
 pub use create::{CreateError, check_may_create};
 pub use damage::substitute;
 pub use etch_auto_join_types::{Entry, List, Mode};
+pub use etch_state::copies::{CopyPosition, Unordered};
 pub use etch_state::members::Member as Row;
 pub use health::{Evidence, Judgment, judge};
 pub use machine::{
@@ -48,7 +49,8 @@ pub use machine::{
 pub use recover::{Plan, PlanError, plan_recovery};
 pub use status::{
     ARCHIVE_PATH, ArchiveEnd, ArchivedMoment, INIT_PATH, InitQuery, Integrity, MemberStatus,
-    PASSWORD_HEADER, RECOVER_PATH, ReasonKind, RecoverRequest, STATUS_PATH, State, Status,
+    PASSWORD_HEADER, RECOVER_PATH, ReasonKind, RecoverRequest, RestoredCopy, STATUS_PATH, State,
+    Status,
 };
 pub use survey::{ProbeResult, Roster, Survey, enumerate};
 

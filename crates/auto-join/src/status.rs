@@ -1,6 +1,7 @@
 //! The paths and JSON bodies of etch's pages on the peer port. Members of different releases read
 //! them from each other, so fields are only ever added.
 
+use etch_state::copies::{CopyPosition, History};
 use serde::{Deserialize, Serialize};
 
 use crate::health::Checks;
@@ -153,6 +154,20 @@ pub struct Status {
     /// The point in time that this process restored from the archive for `cluster init`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored: Option<Box<ArchivedMoment>>,
+    /// The data that this process restored for `cluster init`, from a snapshot or from the archive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_copy: Option<Box<RestoredCopy>>,
+}
+
+/// What `cluster init` needs to compare the restored data with other copies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoredCopy {
+    /// The position of the data before the restore, if it could be read.
+    pub position: Option<CopyPosition>,
+    /// The end of the archive before the restore. `None` if there is no archive, or if its end was
+    /// restored.
+    pub archive: Option<ArchiveEnd>,
 }
 
 impl Status {
@@ -181,6 +196,9 @@ pub struct ArchivedMoment {
     pub age_seconds: u64,
     /// The warnings from restoring to this point.
     pub warnings: Vec<String>,
+    /// The position of the data at this point. Older releases do not send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<CopyPosition>,
 }
 
 /// The latest point in time to which a cluster can be restored, if any. The error says why that
@@ -210,6 +228,9 @@ pub struct MemberStatus {
     /// How often the cluster was recovered from a lost quorum, according to this member's database.
     /// Older releases do not send it.
     pub recoveries: Option<u64>,
+    /// The revision to which the last restore or recovery has raised the store, or 0. Older releases
+    /// do not send it.
+    pub raised_to: Option<i64>,
     /// The restore with which `cluster init` has created the cluster, as [`InitQuery::source`]
     /// describes it. Older releases neither record nor send it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -269,6 +290,17 @@ pub struct Integrity {
 }
 
 impl MemberStatus {
+    /// Returns the position of the member's data, or `None` for a member of an older release.
+    pub fn position(&self) -> Option<CopyPosition> {
+        let history = History {
+            cluster: Some(self.cluster),
+            raised_to: self.raised_to?..=self.raised_to?,
+            members: self.members.iter().map(|row| row.id).collect(),
+        };
+        let Self { last_term: term, last_index: index, applied, revision, .. } = *self;
+        Some(CopyPosition { history, term, index, applied, revision })
+    }
+
     /// Returns `true` if the member is a voter in its own member table. A member that has just
     /// joined is not in that table yet.
     pub fn is_voter(&self) -> bool {

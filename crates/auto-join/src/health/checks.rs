@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use etch_state::copies::CopyPosition;
 use serde::{Deserialize, Serialize};
 
 /// The results of a process's own checks.
@@ -73,6 +74,10 @@ pub struct Replica {
     pub version: String,
     /// The revision of the replica's store; 0 while the replica is copying the database.
     pub revision: i64,
+    /// The position of the data of a replica that is looking for a source. Older releases do not
+    /// send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<CopyPosition>,
     /// The number of entries that the replica knows to be committed but has not applied.
     pub lag_entries: u64,
     /// How long the replica takes to catch up with the cluster.

@@ -29,7 +29,7 @@ use time::format_description::well_known::Rfc3339;
 use super::existing::{self, RequestedCluster};
 use super::peers::CommandResponse;
 use super::peers::Peers;
-use super::{archive, auth, status, votes};
+use super::{auth, copies, status, votes};
 use crate::wait::{Attempt, Wait};
 use crate::{bad_args, exit};
 
@@ -82,7 +82,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         Outcome::ProbablyCreated(cluster) => {
             existing::check(&peers, wait, &wanted(cluster, true))?;
             print_line(&format!("Cluster {cluster:x} exists."))?;
-            archive::print_restored(&survey)?;
+            copies::print_restored(&survey)?;
         }
         Outcome::Created => {
             wait = wait.quiet_for(NORMAL_START);
@@ -246,7 +246,7 @@ fn print_existing(survey: &Survey, cluster: u64, source: Option<&str>) -> Result
         return Ok(());
     };
     print_line(&format!("An earlier command restored it from {source}. Later writes are kept."))?;
-    archive::print_restored(survey)
+    copies::print_restored(survey)
 }
 
 /// Prints the ID of the new cluster. Waits until the first member is running, because only then
@@ -263,7 +263,7 @@ fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Fail
         cluster.map(|cluster| (cluster, survey)).ok_or_else(|| Attempt::temporary(starts()))
     })?;
     print_line(&format!("Founded cluster {cluster:x} on {name}."))?;
-    archive::print_restored(&survey)
+    copies::print_restored(&survey)
 }
 
 /// The file of `--snapshot`.

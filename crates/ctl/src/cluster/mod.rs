@@ -1,8 +1,8 @@
 //! `cluster`: the subcommands, their flags and their help. Most talk to peer ports, which answer
 //! without a quorum and without a login.
 
-mod archive;
 mod auth;
+mod copies;
 mod existing;
 #[cfg(test)]
 mod fixtures;
@@ -75,6 +75,7 @@ pub fn command() -> Command {
 const INIT: &str = "Creates the cluster of the members that run with --auto-join, and waits until all of them vote.
 It first waits until every listed member answers that it is empty. The first member in the list then creates the cluster.
 A restore from the archive may take longer than --wait-timeout, as long as it makes progress.
+A restore warns if a running read replica or the archive is newer than the restored data, or cannot be compared with it.
 
 If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster with a
 leader, all listed members are voters, and authentication is on for --enable-auth. A restore then succeeds only if the
@@ -104,7 +105,7 @@ const RECOVER: &str = "Recovers a cluster that has permanently lost a majority. 
 advanced log, and asks for confirmation. That member becomes the only voter, and the others join it again.
 
 Writes that only the lost members had are lost. Make sure that those members are off, not just unreachable.
-The plan says whether the members' archive has more than the survivor.
+The plan also lists the running read replicas and the members' archive, and says whether they are newer than the survivor.
 
 Without a terminal, the command prints a code and exits with status 1. To confirm, repeat the command with --confirm CODE.
 If authentication is on and the peer port asks for no certificate, the command needs root's password: give --user root.";

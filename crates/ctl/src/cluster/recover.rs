@@ -3,10 +3,9 @@
 use std::io::{BufRead as _, IsTerminal as _, stdin};
 
 use bytes::Bytes;
-use etch_auto_join::health::Replica;
 use etch_auto_join::{
-    Entry, Plan, ProbeResult, RECOVER_PATH, ReasonKind, RecoverRequest, Survey, enumerate,
-    plan_recovery,
+    Entry, MemberStatus, Plan, ProbeResult, RECOVER_PATH, ReasonKind, RecoverRequest, Status,
+    Survey, enumerate, plan_recovery,
 };
 use etch_cli::columns::{left_aligned, visible};
 use etch_cli::{Failure, Matches, print, print_line};
@@ -14,9 +13,10 @@ use etch_raft_transport::BoxError;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 
+use super::copies::{self, Copies};
 use super::peers::CommandResponse;
 use super::peers::Peers;
-use super::{archive, auth, votes};
+use super::{auth, votes};
 use crate::display::cluster_status::wrap;
 use crate::exit;
 use crate::wait::{Attempt, Wait};
@@ -26,11 +26,16 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let peers = Peers::new(matches)?;
     let survey = peers.survey().map_err(Attempt::give_up)?;
     let plan = plan_recovery(&survey);
-    print(survivors(&survey, plan.as_ref().ok()).as_bytes())?;
+    let chosen = plan.as_ref().ok().and_then(|plan| data_of(survey.status(&plan.url)?));
+    let copies = Copies {
+        replicas: survey.searching_replicas(),
+        archive: chosen.and_then(|chosen| copies::read_archive(&peers, &survey, chosen.cluster)),
+    };
+    print(survivors(&survey, plan.as_ref().ok(), copies.rows(chosen)).as_bytes())?;
     let plan = plan.map_err(|why| unchanged(why.to_string()))?;
     let name = survey.name(&plan.url);
     print(consequences(&survey, &plan).as_bytes())?;
-    if let Some(advice) = archive::advice(&peers, &survey, &plan) {
+    for advice in chosen.iter().flat_map(|chosen| copies.recovery_advice(name, chosen)) {
         print(wrap(&advice).as_bytes())?;
     }
     confirm(matches.text("confirm"), &plan, name)?;
@@ -50,15 +55,21 @@ fn unchanged(why: impl Into<String>) -> Failure {
     Failure::new(exit::ERROR, "nothing was changed").because(why)
 }
 
-/// Formats a table of all members, with the term and index of their last log entries.
-fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
+/// Returns the member that a process runs or stores.
+fn data_of(status: &Status) -> Option<&MemberStatus> {
+    status.member.as_ref().or(status.stored.as_ref())
+}
+
+/// Formats a table of all members, with the term and index of their last log entries. The rows of
+/// the `other_copies` follow.
+fn survivors(survey: &Survey, plan: Option<&Plan>, other_copies: Vec<Vec<String>>) -> String {
     let row = |(url, answer): (&String, &ProbeResult)| {
         let state = match answer {
             ProbeResult::Silent(_) => "no answer",
             ProbeResult::Etcd(_) => "runs etcd",
             ProbeResult::Etch(status) => status.state.name(),
         };
-        let member = answer.status().and_then(|s| s.member.as_ref().or(s.stored.as_ref()));
+        let member = answer.status().and_then(data_of);
         let [term, index] = [member.map(|m| m.last_term), member.map(|m| m.last_index)]
             .map(|number| number.map_or("-".into(), |number| number.to_string()));
         let mark = match plan.filter(|plan| plan.url == *url) {
@@ -70,6 +81,7 @@ fn survivors(survey: &Survey, plan: Option<&Plan>) -> String {
     };
     let mut rows: Vec<_> = survey.answers.iter().map(row).collect();
     rows.sort();
+    rows.extend(other_copies);
     left_aligned(&["NAME", "STATE", "TERM", "INDEX", ""], rows)
 }
 
@@ -89,7 +101,6 @@ fn consequences(survey: &Survey, plan: &Plan) -> String {
             plan.last.1
         )
     }));
-    lines.extend(replica_advice(survey, plan));
     let is_silent =
         |(_, answer): &(&String, &ProbeResult)| matches!(answer, ProbeResult::Silent(_));
     let silent: Vec<_> = survey
@@ -106,30 +117,6 @@ fn consequences(survey: &Survey, plan: &Plan) -> String {
         ));
     }
     format!("\n{}", lines.iter().map(|line| wrap(line)).collect::<String>())
-}
-
-/// Names the read replicas, and says what to do if one is ahead of the chosen member.
-fn replica_advice(survey: &Survey, plan: &Plan) -> Option<String> {
-    let replicas = survey.searching_replicas();
-    let newest = replicas.iter().max_by_key(|replica| replica.revision)?;
-    let status = survey.status(&plan.url)?;
-    let revision = status.member.as_ref().or(status.stored.as_ref())?.revision;
-    let describe = |replica: &Replica| {
-        format!("{} (revision {})", visible(replica.name.as_bytes()), replica.revision)
-    };
-    let mut advice = format!(
-        "{} has revision {revision}. These read replicas will replace their data too: {}.",
-        survey.name(&plan.url),
-        enumerate(&replicas.iter().map(describe).collect::<Vec<_>>())
-    );
-    if newest.revision > revision {
-        advice += &format!(
-            " To keep the newer writes, run `etchctl snapshot save` on {} and restore that file instead. If \
-             the command fails, restart the replica, and copy the file replica/previous.db from its data directory.",
-            visible(newest.name.as_bytes())
-        );
-    }
-    Some(advice)
 }
 
 fn confirm(code: &str, plan: &Plan, name: &str) -> Result<(), Failure> {
@@ -192,8 +179,6 @@ fn check_recovered(survey: &Survey, plan: &Plan) -> Result<(), Attempt> {
 
 #[cfg(test)]
 mod tests {
-    use etch_auto_join::Status;
-
     use super::super::fixtures::{empty, etch, silent, survey, voter};
     use super::*;
 
@@ -211,23 +196,10 @@ b becomes the only voter, and the others join it again with a copy of its data.
 Acknowledged writes that only a and c had will be lost.
 Make sure that a is off, not just unreachable.
 ";
-        assert_eq!(survivors(&survey, Some(&plan)) + &consequences(&survey, &plan), want);
-    }
-
-    #[test]
-    fn the_plan_advises_a_snapshot_only_of_a_replica_that_is_ahead() {
-        let advice = |revision| {
-            let mut status = voter("b", 0, 7);
-            status.member.as_mut().expect("a voter").revision = 5;
-            let replica = Replica { name: "r1".into(), revision, ..Replica::default() };
-            status.checks.get_or_insert_default().searching_replicas = vec![replica];
-            let survey = survey([silent(), etch(status), silent()]);
-            replica_advice(&survey, &plan_recovery(&survey).expect("a plan")).expect("a replica")
-        };
-        let named =
-            "b has revision 5. These read replicas will replace their data too: r1 (revision 5).";
-        assert_eq!(advice(5), named);
-        assert!(advice(6).contains("run `etchctl snapshot save` on r1"));
+        assert_eq!(
+            survivors(&survey, Some(&plan), Vec::new()) + &consequences(&survey, &plan),
+            want
+        );
     }
 
     #[test]

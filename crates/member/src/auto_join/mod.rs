@@ -38,6 +38,7 @@ pub fn member_status(member: &Member) -> MemberStatus {
         applied: member.view.applied(),
         revision: member.store.revision(),
         recoveries: Some(last_raise.recoveries),
+        raised_to: Some(last_raise.revision),
         restored_from: restore.map(|restore| restore.source.clone()),
         db_size: member.sizes().0,
         alarms,

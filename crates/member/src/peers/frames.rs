@@ -27,6 +27,9 @@ pub const UPSTREAM: &str = "x-etch-upstream";
 pub const CLUSTER: &str = "x-etch-cluster";
 /// A header of the `GET` request of a replica that has data: its ID, name and revision, as JSON.
 pub const SEARCHER: &str = "x-etch-replica";
+/// A header beside [`SEARCHER`]: the position of the replica's data, as JSON. It is separate because
+/// older releases ignore a long [`SEARCHER`].
+pub const SEARCHER_POSITION: &str = "x-etch-replica-position";
 /// A link ends after this time without a byte. A replica that is following a source disconnects
 /// much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Finds the archive's latest restorable point in time, for the plan of `cluster recover`.
+//! Finds the archive's latest restorable point in time, for `cluster recover` and `cluster init`.
 
 use std::sync::Arc;
 use std::thread::Builder;
@@ -33,11 +33,11 @@ pub fn archived_moment(
 ) -> ArchivedMoment {
     let time = format_time(time_ms);
     let age_seconds = unix_ms().saturating_sub(time_ms) / 1000;
-    ArchivedMoment { timeline, index, revision, time, age_seconds, warnings: Vec::new() }
+    ArchivedMoment { timeline, index, revision, time, age_seconds, ..ArchivedMoment::default() }
 }
 
 pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
-    look_up(join, move |archive| last(archive, cluster)).await.map_err(|why| why.to_string())
+    look_up(join, move |archive| last(archive, Some(cluster))).await.map_err(|why| why.to_string())
 }
 
 /// Runs `query` on the archive, and gives up after [`TIMEOUT`].
@@ -66,7 +66,8 @@ pub async fn look_up<T: Send + 'static>(
     end.unwrap_or_else(|_| Err(anyhow!("the store does not answer in time")))
 }
 
-fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error> {
+/// Returns the end of the newest timeline. Fails if that timeline is not of `cluster`.
+pub fn last(archive: &Archive, cluster: Option<u64>) -> Result<Option<ArchivedMoment>, Error> {
     let timelines = archive.timelines()?;
     if let Some(problem) = timelines.problems().next() {
         return Err(Error::Damaged(problem.into()));
@@ -75,7 +76,7 @@ fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error
     let number = newest.number;
     let range = archive.range(newest)?;
     // The surviving member's data may predate a restore, and so have another cluster ID.
-    if newest.cluster != cluster {
+    if cluster.is_some_and(|cluster| cluster != newest.cluster) {
         return Err(Error::Refused(format!(
             "its newest timeline, {number}, is of a restored or another cluster"
         )));
@@ -83,6 +84,6 @@ fn last(archive: &Archive, cluster: u64) -> Result<Option<ArchivedMoment>, Error
     if range.bases.is_empty() {
         return Err(Error::Refused(format!("its newest timeline, {number}, has no base")));
     }
-    let last = archived_moment(number, range.last());
-    range.end.map(|_| Some(last))
+    let position = Some(archive.position(&range)?);
+    Ok(Some(ArchivedMoment { position, ..archived_moment(number, range.last()) }))
 }

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use etch_auto_join::health::Replica;
 use etch_auto_join::health::{Checks, FailedCopies, RepairTest};
-use etch_auto_join::{ArchivedMoment, CommandError, List, Mode, ReasonKind, Report, State, Status};
+use etch_auto_join::{
+    ArchivedMoment, CommandError, List, Mode, ReasonKind, Report, RestoredCopy, State, Status,
+};
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::auto_join::{Probers, member_status};
@@ -140,6 +142,8 @@ pub struct ProcessState {
     pub failed_recovery: Option<String>,
     /// The point in time that was restored from the archive. See [`Status::restored`].
     pub restored: Option<Box<ArchivedMoment>>,
+    /// See [`Status::restored_copy`].
+    pub restored_copy: Option<Box<RestoredCopy>>,
     /// The result of the last dry run of self-repair.
     pub tested: Option<RepairCheckResult>,
     /// The IDs of this replica and of its upstream sources, used to detect replication cycles.
@@ -360,6 +364,7 @@ impl JoinState {
             stored,
             url: etch_config::urls::join(&self.config.initial_advertise_peer_urls),
             restored: current.restored.clone(),
+            restored_copy: current.restored_copy.clone(),
             checks: Some(Checks {
                 has_password_file: !self.config.auto_join.password_file.is_empty(),
                 ..current.checks(list_error)

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use etch_auto_join::health::Replica;
 use etch_config::Config;
 use etch_config::urls::Url;
-use etch_member::peers::frames::{SEARCHER, Welcome};
+use etch_member::peers::frames::{SEARCHER, SEARCHER_POSITION, Welcome};
 use etch_tls::Acceptor;
 use http::HeaderMap;
 use tokio::sync::Semaphore;
@@ -123,17 +123,17 @@ impl SearchingReplicas {
     const AGE_MAX: Duration = Duration::from_secs(15);
     /// The maximum number of probing replicas that are remembered. Further replicas are ignored.
     const COUNT_MAX: usize = 128;
-    /// The maximum size of a replica's description in a probe. A probe with a longer description is not remembered.
-    const DESCRIPTION_BYTES_MAX: usize = 512;
+    /// The maximum size of each header that describes a replica. A longer header is ignored.
+    const DESCRIPTION_BYTES_MAX: usize = 1024;
 
     /// Remembers the replica that the headers of a probe describe, if any.
     pub fn note(&mut self, headers: &HeaderMap) {
-        let json = headers.get(SEARCHER).filter(|json| json.len() <= Self::DESCRIPTION_BYTES_MAX);
-        let Some(Ok::<Replica, _>(replica)) =
-            json.map(|json| serde_json::from_slice(json.as_bytes()))
-        else {
-            return;
+        let json = |name: &str| {
+            let json = headers.get(name).filter(|json| json.len() <= Self::DESCRIPTION_BYTES_MAX);
+            json.map_or(&[][..], |json| json.as_bytes())
         };
+        let Ok(mut replica) = serde_json::from_slice::<Replica>(json(SEARCHER)) else { return };
+        replica.position = serde_json::from_slice(json(SEARCHER_POSITION)).ok();
         self.0.retain(|id, (at, _)| *id != replica.id && at.elapsed() < Self::AGE_MAX);
         if self.0.len() < Self::COUNT_MAX {
             self.0.insert(replica.id, (Instant::now(), replica));

@@ -1,6 +1,7 @@
 //! Operations on the data directory while the member is stopped. `etch_raft_node` implements the changes
 //! to the files.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::anyhow;
@@ -8,17 +9,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etch_auto_join::{Row, Stored};
 use etch_config::Config;
-use etch_disk::fs::Disk;
+use etch_disk::backend::open_read_only;
+use etch_disk::fs::{Disk, RealDisk};
 use etch_member::clock::unix_ms;
 use etch_member::start;
 use etch_os::logging::Logger;
 use etch_os::{log_error, log_info, log_warn};
 use etch_raft_node::{Recovery, SnapshotFile};
+use etch_state::copies::CopyPosition;
 
 use crate::auth::password::Passwords;
 use crate::process::host::blocking;
 use crate::process::join_state::{Init, InitialData, NEEDS_PASSWORD, random};
 use crate::run::memory_shares;
+
+/// Reads the position of a snapshot file, or returns `None` if the file cannot be read.
+pub(super) fn snapshot_position(path: &Path) -> Option<CopyPosition> {
+    CopyPosition::read(&open_read_only(&RealDisk::new(), path).ok()?, None).ok()
+}
 
 /// The files of the member.
 pub(super) struct Directory {

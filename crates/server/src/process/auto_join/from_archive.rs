@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use etch_archive::{Archive, Error, Moment, Step, Workspace, format_time};
 use etch_archive_store::{Access, Cancel};
-use etch_auto_join::{ArchivedMoment, CommandError, ReasonKind, Report};
+use etch_auto_join::{ArchiveEnd, ArchivedMoment, CommandError, ReasonKind, Report};
 use etch_disk::fs::{Disk as _, RealDisk};
 use etch_gotext as go;
 use etch_member::clock::unix_ms;
 use etch_os::{log_info, log_warn};
+use etch_state::copies::{CopyPosition, History};
 
-use crate::ports::archive_end::{CancelOnDrop, archived_moment, look_up};
+use super::directory::snapshot_position;
+use crate::ports::archive_end::{self, CancelOnDrop, archived_moment, look_up};
 use crate::process::host::blocking;
 use crate::process::join_state::{InitialData, JoinState, Upload};
 
@@ -67,19 +69,28 @@ pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<InitialData>,
     Ok(Some(InitialData::Archive(Moment::Latest, None, file)))
 }
 
-/// Returns the archive's highest revision before the restore of a snapshot file, and 0 for other
-/// data. An archive that cannot be read does not prevent the restore, which then relies on the clock.
-pub(super) async fn highest_revision(join: &JoinState, data: &InitialData) -> i64 {
-    if !matches!(data, InitialData::Snapshot(_)) || !join.config.archive.has_url() {
-        return 0;
+/// Reads the archive's highest revision and its end, before `data` is restored. Returns 0 and `None`
+/// if the restore needs neither. An archive that cannot be read does not prevent the restore, which
+/// then relies on the clock.
+pub(super) async fn look_before_restore(
+    join: &JoinState,
+    data: &InitialData,
+) -> (i64, Option<ArchiveEnd>) {
+    let is_end = matches!(data, InitialData::Archive(Moment::Latest, None, _));
+    if is_end || matches!(data, InitialData::Empty { .. }) || !join.config.archive.has_url() {
+        return (0, None);
     }
-    look_up(join, Archive::highest_revision).await.unwrap_or_else(|why| {
+    let read = |archive: &Archive| {
+        let end = archive_end::last(archive, None).map_err(|why| why.to_string());
+        Ok((archive.highest_revision()?, Some(end)))
+    };
+    look_up(join, read).await.unwrap_or_else(|why| {
         log_warn!(
             join.log,
             "cannot read the highest revision of the archive; raising the revision by the clock",
-            "error" => why,
+            "error" => why.to_string(),
         );
-        0
+        (0, Some(Err(why.to_string())))
     })
 }
 
@@ -164,7 +175,14 @@ fn restore(
         "time" => format_time(mark.time_ms),
     );
     warnings.extend(quota_warning(join, path));
-    let moment = ArchivedMoment { warnings, ..archived_moment(target.timeline.number, mark) };
+    // The file's revision has been raised already, so describe the data as it was in the archive.
+    let position = snapshot_position(path).map(|file| CopyPosition {
+        history: History { members: file.history.members, ..target.timeline.history() },
+        revision: mark.revision,
+        ..file
+    });
+    let moment =
+        ArchivedMoment { warnings, position, ..archived_moment(target.timeline.number, mark) };
     join.current().restored = Some(Box::new(moment));
     Ok(())
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::anyhow;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_auto_join::{
-    Added, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, Mode, ProbeResult,
-    Report, Roster, Row, Settings, Start, State, Stored,
+    Added, CallError, Command, CommandError, CopyPosition, Ended, List, Machine, MemberStatus,
+    Mode, ProbeResult, Report, RestoredCopy, Roster, Row, Settings, Start, State, Stored,
 };
 use etch_member::Member;
 use etch_member::auto_join::{Calls, member_status, probe};
@@ -22,11 +22,11 @@ use etch_raft_node::Initiator;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::directory::Directory;
+use super::directory::{Directory, snapshot_position};
 use crate::auth::password::Passwords;
 use crate::ports::founder;
 use crate::process::host::{Host, Role, blocking};
-use crate::process::join_state::{Init, JoinState, Reply, Request, Requests, random};
+use crate::process::join_state::{Init, InitialData, JoinState, Reply, Request, Requests, random};
 use crate::process::room;
 use crate::run;
 
@@ -105,6 +105,19 @@ impl Process {
             log_warn!(self.join.log, WARNING);
             #[cfg(feature = "archive")]
             super::from_archive::warn(&self.join, WARNING);
+        }
+    }
+
+    /// Returns the position of the data of a new cluster, before its revision is raised.
+    async fn position_of(&self, data: &InitialData) -> Option<CopyPosition> {
+        match data {
+            InitialData::Empty { .. } => None,
+            InitialData::Snapshot(upload) => {
+                let path = upload.0.to_path_buf();
+                blocking(move || snapshot_position(&path)).await
+            }
+            #[cfg(feature = "archive")]
+            InitialData::Archive(..) => self.join.current().restored.as_ref()?.position.clone(),
         }
     }
 
@@ -235,10 +248,14 @@ impl Machine for Process {
         let init =
             Init { data: super::from_archive::prepare(&self.join, init.data).await?, ..init };
         #[cfg(feature = "archive")]
-        let highest_archived = super::from_archive::highest_revision(&self.join, &init.data).await;
+        let (highest_archived, archive) =
+            super::from_archive::look_before_restore(&self.join, &init.data).await;
         #[cfg(not(feature = "archive"))]
-        let highest_archived = 0;
+        let (highest_archived, archive) = (0, None);
         let is_restored = init.source.is_some();
+        let position = self.position_of(&init.data).await;
+        self.join.current().restored_copy =
+            is_restored.then(|| Box::new(RestoredCopy { position, archive }));
         let Settings { name, url, .. } = &self.settings;
         let directory = Arc::clone(&self.directory);
         directory.create_cluster((name, url), init, highest_archived, &self.passwords).await?;

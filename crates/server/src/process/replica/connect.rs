@@ -5,11 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_member::peers::frames::{self, CLUSTER, Frame, PATH, SEARCHER, UPSTREAM, Welcome};
+use etch_member::peers::frames::{
+    self, CLUSTER, Frame, PATH, SEARCHER, SEARCHER_POSITION, UPSTREAM, Welcome,
+};
 use etch_os::log_warn;
 use etch_raft_node::replica::End;
 use etch_raft_transport::CallLimits;
 use etch_raft_transport::duplex::{self, Receiver, Sender};
+use etch_state::copies::{CopyPosition, History};
 use etch_tls::DialFault;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -27,6 +30,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a source's `Welcome` frame. It is longer than the timeout of a probe, since the source needs a read
 /// index and may check a password.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The maximum number of member IDs in a probe, whose headers have a limited size.
+const MEMBER_IDS_MAX: usize = 32;
 
 /// A link that a source has accepted.
 pub(super) struct Connection {
@@ -193,6 +199,25 @@ impl Replica {
             .map_err(|_| NoSource::of("it has not reached a quorum in time"))?
     }
 
+    /// Returns the position of the data that the replica serves, or else of its previous database.
+    async fn position(&self) -> Option<CopyPosition> {
+        let member = self.host.join.current().member.clone();
+        let mut position = match member.filter(|_| self.offered.get().is_none()) {
+            Some(member) => {
+                let at = member.view.position();
+                let members = member.members();
+                let cluster = Some(member.identity.cluster);
+                let history = History::new(cluster, &members, members.last_raise().revision);
+                let (term, index, revision) = (at.term, at.index, at.revision);
+                CopyPosition { history, term, index, applied: index, revision }
+            }
+            None => self.on_disk(|directory, _| directory.previous_position().ok()).await?,
+        };
+        let ids = &mut position.history.members;
+        *ids = ids.iter().copied().take(MEMBER_IDS_MAX).collect();
+        Some(position)
+    }
+
     /// Checks that the URL is a usable source. The request has no streaming body, since servers
     /// other than etch would wait for its end before answering.
     async fn probe(&self, source: usize) -> Result<(), NoSource> {
@@ -205,6 +230,11 @@ impl Replica {
             && let Ok(description) = HeaderValue::try_from(description.to_string())
         {
             request.headers_mut().insert(SEARCHER, description);
+            if let Some(position) = self.position().await
+                && let Ok(position) = HeaderValue::try_from(json!(position).to_string())
+            {
+                request.headers_mut().insert(SEARCHER_POSITION, position);
+            }
         }
         let limits = CallLimits { time: PROBE_TIMEOUT, body: 4096 };
         let answer = self.client.call(&self.urls[source..=source], request, limits).await;

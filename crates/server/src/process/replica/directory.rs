@@ -10,8 +10,10 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
-use etch_disk::fs::absent_as_none;
+use etch_disk::backend::open_read_only;
+use etch_disk::fs::{RealDisk, absent_as_none};
 use etch_gotext::os_error_text;
+use etch_state::copies::CopyPosition;
 use sha2::{Digest as _, Sha256};
 
 /// `DATA/replica`, locked.
@@ -114,6 +116,11 @@ impl Directory {
     pub fn cluster(&self) -> io::Result<Option<u64>> {
         let text = absent_as_none(fs::read(self.path.join(CLUSTER_ID)))?.unwrap_or_default();
         Ok(u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok())
+    }
+
+    /// Reads the position of the previous database.
+    pub fn previous_position(&self) -> io::Result<CopyPosition> {
+        CopyPosition::read(&open_read_only(&RealDisk::new(), &self.previous())?, self.cluster()?)
     }
 
     /// Records the cluster of the copy that has just been downloaded.
