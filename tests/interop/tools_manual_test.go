@@ -62,7 +62,7 @@ var manual = []walk{
 	onCluster("docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#nightly-backup", "docs/operators/backup.md#test-a-backup", "docs/operators/restore.md#restore-a-snapshot-by-hand",
 		"docs/reference/configuration.md", "docs/reference/versions.md"),
 	onCluster("docs/operators/clusters-by-hand.md#add-a-member", "docs/operators/clusters-by-hand.md#remove-a-member", "docs/operators/clusters-by-hand.md#replace-a-member"),
-	onCluster("docs/operators/restore.md#recover-from-a-lost-quorum-by-hand"),
+	onCluster("docs/operators/restore.md#find-the-newest-copy", "docs/operators/restore.md#recover-from-a-lost-quorum-by-hand"),
 	onCluster("docs/operators/maintenance.md#compaction", "docs/operators/maintenance.md#disk-space", "docs/operators/troubleshooting.md"),
 	onCluster("docs/operators/maintenance.md#remove-a-leaked-secret"),
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/observer.md"}},
