@@ -4,7 +4,6 @@
 //! has failed. But a login can also be slow because the member hashes the passwords of a crowd, and
 //! repeating every slow login would add to that work. The client therefore checks the member first.
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -90,13 +89,11 @@ impl Core {
     }
 
     /// Completes when another attempt is more likely to succeed than the attempt on `picked`: the
-    /// endpoint has a new connection, or its member has lost its leader or does not answer.
+    /// endpoint has a new connection, or its member has lost its leader or does not answer. Even the
+    /// only endpoint may be a load balancer that sends the next attempt to another member.
     async fn until_doubtful(&self, picked: &Picked) {
         let request = Erased::new::<pb::StatusResponse>(pb::StatusRequest {});
         let checks = async {
-            if self.balancer.endpoints().len() == 1 {
-                return pending().await;
-            }
             loop {
                 sleep(CHECK_INTERVAL).await;
                 let check = self.ask_with_leader(picked, Method::Status, &request);
