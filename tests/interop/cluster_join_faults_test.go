@@ -184,6 +184,15 @@ func TestJoinerRestartsWithoutItsFlags(t *testing.T) {
 			s.Stop(t, syscall.SIGKILL)
 			fine(t, mock.Close())
 
+			if program == "etch" {
+				// The flags of the join remain in one round, and are dropped in the other.
+				if !keepsList {
+					s.Own = own
+				}
+				s.Own = append(s.Own, "--force-new-cluster")
+				refuses(t, s, "has not received any data from cluster")
+			}
+
 			s.Own = own
 			if keepsList {
 				s.Own = append(own, listed(first, s))
@@ -203,17 +212,21 @@ func TestInterruptedCreation(t *testing.T) {
 	t.Parallel()
 	s := startServer(t, "etch")
 	ids := ok[*clientv3.GetResponse](t)(newClient(t, s).Get(timeout(), "key")).Header
-	s.Stop(t, syscall.SIGKILL)
-	fine(t, os.RemoveAll(s.Dir))
 	metadata := ok[[]byte](t)(proto.Marshal(&pb.Metadata{NodeID: &ids.MemberId, ClusterID: &ids.ClusterId}))
-	fine(t, ok[*wal.WAL](t)(wal.Create(zap.NewNop(), filepath.Join(s.Dir, "member", "wal"), metadata)).Close())
+	for _, flags := range [][]string{nil, {"--force-new-cluster"}} {
+		s.Stop(t, syscall.SIGKILL)
+		fine(t, os.RemoveAll(s.Dir))
+		fine(t, ok[*wal.WAL](t)(wal.Create(zap.NewNop(), filepath.Join(s.Dir, "member", "wal"), metadata)).Close())
 
-	s.Args = []string{"--initial-cluster-token=other"}
-	s.Launch(t)
-	s.says(t, "belongs to another cluster than the flags would create")
-	s.Stop(t, syscall.SIGKILL)
+		if flags == nil {
+			s.Args = []string{"--initial-cluster-token=other"}
+			s.Launch(t)
+			s.says(t, "belongs to another cluster than the flags would create")
+			s.Stop(t, syscall.SIGKILL)
+		}
 
-	s.Args = nil
-	s.Start(t)
-	putAll(t, newClient(t, s), "key=value")
+		s.Args = flags
+		s.Start(t)
+		putAll(t, newClient(t, s), "key=value")
+	}
 }

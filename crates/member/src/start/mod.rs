@@ -141,6 +141,9 @@ impl<'a> Startup<'a> {
         } else if self.is_new {
             self.find_cluster(check_alone)?;
         }
+        if self.recovery.force_new_cluster && !self.recovery.may_create {
+            check_has_entries(&self.recovery, self.disk.as_ref())?;
+        }
         let may_force = |identity: Identity, others: &[MemberRow]| {
             let client = Client::new(self.dialer.clone());
             join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
@@ -169,6 +172,19 @@ impl<'a> Startup<'a> {
         }
         Ok(())
     }
+}
+
+/// Refuses `--force-new-cluster` for a member that no leader has reached since it joined. The member would serve an
+/// empty store under the id of the real cluster.
+fn check_has_entries(recovery: &Recovery, disk: &dyn Disk) -> Result<(), StartError> {
+    let blank_log = recovery.blank_log(disk).map_err(|e| explain(e, recovery))?;
+    let Some(Identity { member, cluster }) = blank_log else { return Ok(()) };
+    Err(format!(
+        "--force-new-cluster is refused: member {member:x} has not received any data from cluster {cluster:x}. Use the \
+         flag on a member that has the data, or start without the flag to wait for the leader. To create an empty \
+         cluster, start on an empty data directory"
+    )
+    .into())
 }
 
 fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), StartError> {
