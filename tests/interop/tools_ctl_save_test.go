@@ -117,19 +117,31 @@ func TestSaveReplacesKilledSaves(t *testing.T) {
 	}
 }
 
-// TestInterruptedSaveRemovesItsFile: the next save may need the room. The signal still ends the process.
+// TestInterruptedSaveRemovesItsFile: the next save may need the room. The signal still ends the process, unless it is
+// ignored, as in a script's background job.
 func TestInterruptedSaveRemovesItsFile(t *testing.T) {
 	t.Parallel()
 	s, dir := startServer(t, "etch"), t.TempDir()
 	putIncompressible(t, newClient(t, s), "key", 1)
 	env := []string{"ETCDCTL_ENDPOINTS=" + stalling(t, s.own(), 500_000)}
-	for _, signal := range []syscall.Signal{syscall.SIGINT, syscall.SIGTERM} {
-		l := live(t, s, linkTo(t, "etchctl"), env, "snapshot", "save", filepath.Join(dir, "saved.db"))
+	for _, c := range []struct {
+		disposition string
+		signals     []syscall.Signal
+	}{
+		{"--default-signal", []syscall.Signal{syscall.SIGHUP}},
+		{"--default-signal", []syscall.Signal{syscall.SIGINT}},
+		{"--default-signal", []syscall.Signal{syscall.SIGTERM}},
+		{"--ignore-signal=HUP,INT", []syscall.Signal{syscall.SIGHUP, syscall.SIGINT, syscall.SIGTERM}},
+	} {
+		l := live(t, s, "env", env, c.disposition, linkTo(t, "etchctl"), "snapshot", "save", filepath.Join(dir, "saved.db"))
 		until(t, "the download has begun", holds(func() bool {
 			files := filesIn(t, dir)
 			return len(files) == 1 && ok[os.FileInfo](t)(os.Stat(files[0])).Size() > 0
 		}))
-		fine(t, l.cmd.Process.Signal(signal))
+		for _, signal := range c.signals {
+			fine(t, l.cmd.Process.Signal(signal))
+		}
+		signal := c.signals[len(c.signals)-1]
 		if end := l.end(); !strings.HasSuffix(end, "signal: "+signal.String()) {
 			t.Errorf("%v: %s", signal, end)
 		}

@@ -47,8 +47,5 @@ pub fn cancel_on_signal(cancel: Cancel) -> io::Result<()> {
 /// Returns whether SIGHUP is ignored, as under `nohup`, in which case no handler must be installed.
 /// Without `/proc`, assumes so unless stderr is a terminal.
 fn ignores_hangup() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
-    mask.map_or_else(|| !io::stderr().is_terminal(), |mask| mask & (1 << (SIGHUP - 1)) != 0)
+    etch_cli::signals::is_ignored(SIGHUP).unwrap_or_else(|| !io::stderr().is_terminal())
 }

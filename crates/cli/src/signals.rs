@@ -1,6 +1,7 @@
-//! A flag that tells the program's signal handlers whether the running command handles SIGINT and
-//! SIGTERM itself.
+//! Tells whether a signal is ignored, and whether the running command handles SIGINT and SIGTERM
+//! itself.
 
+use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Whether SIGINT and SIGTERM end the process at once. The signal handlers read this flag.
@@ -14,4 +15,12 @@ pub fn answered() {
 /// Makes SIGINT and SIGTERM end the process at once again.
 pub fn unanswered() {
     END_THE_PROCESS.store(true, Ordering::SeqCst);
+}
+
+/// Returns whether `signal` is ignored, as SIGHUP is under `nohup` and SIGINT is in a script's
+/// background job. Returns `None` on a system without `/proc`.
+pub fn is_ignored(signal: i32) -> Option<bool> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    Some(u128::from_str_radix(mask.trim(), 16).ok()? & (1 << (signal - 1)) != 0)
 }

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::{fs, io, thread};
 
-use etch_cli::signals::{END_THE_PROCESS, answered, unanswered};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use etch_cli::signals::{END_THE_PROCESS, answered, is_ignored, unanswered};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag::register_conditional_default;
 use signal_hook::iterator::{self, Handle};
 use signal_hook::low_level::raise;
@@ -34,12 +34,11 @@ impl Signals {
     }
 }
 
-/// Starts a thread that calls `handler` with the first SIGINT or SIGTERM, even if the command is
+/// Starts a thread that calls `handler` with the first of the signals `ends`, even if the command is
 /// blocked in a system call. A second signal ends the process. Closing the returned handle stops
 /// the thread.
-pub fn on_signal(handler: impl FnOnce(i32) + Send + 'static) -> io::Result<Handle> {
-    let ends = [SIGINT, SIGTERM];
-    for signal in ends {
+pub fn on_signal(ends: &[i32], handler: impl FnOnce(i32) + Send + 'static) -> io::Result<Handle> {
+    for &signal in ends {
         // Once a signal has had a handler, it no longer ends the process by default. Emulate the
         // default action for the time after the thread.
         register_conditional_default(signal, &END_THE_PROCESS)?;
@@ -56,11 +55,14 @@ pub fn on_signal(handler: impl FnOnce(i32) + Send + 'static) -> io::Result<Handl
     Ok(handle)
 }
 
-/// Makes SIGINT and SIGTERM remove a file before they end the process. The exit status is the same
-/// as without a handler.
+/// Makes SIGHUP, SIGINT and SIGTERM remove a file before they end the process. The exit status is
+/// the same as without a handler, and an ignored signal stays ignored.
 pub fn remove_on_signal(path: PathBuf) {
+    let mut ends = vec![SIGHUP, SIGINT, SIGTERM];
+    // If the system cannot tell, assume that a shell or `nohup` has ignored the first two.
+    ends.retain(|&signal| !is_ignored(signal).unwrap_or(signal != SIGTERM));
     // Without a handler the file stays, as after SIGKILL.
-    let _ = on_signal(move |signal| {
+    let _ = on_signal(&ends, move |signal| {
         let _ = fs::remove_file(path);
         let _ = raise(signal);
     });

@@ -6,6 +6,7 @@ use etch_cli::signals::unanswered;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
+use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Handle;
 
 use crate::signals::on_signal;
@@ -84,7 +85,7 @@ impl Drop for Silence {
 /// Starts a thread that restores the terminal and exits on SIGINT or SIGTERM. Closing the returned
 /// handle stops the thread.
 fn watch(before: Termios) -> io::Result<Handle> {
-    on_signal(move |_| {
+    on_signal(&[SIGINT, SIGTERM], move |_| {
         let _ = tcsetattr(stdin(), OptionalActions::Flush, &before);
         std::process::exit(u8::MAX.into());
     })
