@@ -357,12 +357,27 @@ func TestDoctorReadsUnits(t *testing.T) {
 	s.Stop(t, syscall.SIGTERM)
 	path := filepath.Join(t.TempDir(), "etcd.service")
 	start := "ExecStart=/usr/bin/etcd --data-dir " + s.Dir + "\n"
-	for lines, want := range map[string]string{
-		"ExecStart=/usr/bin/etcd $OPTIONS\nEnvironmentFile=-/etc/etcd.conf":      "other-file",
-		start + "SystemCallFilter=~@privileged @resources":                       "system-call-filter",
-		start + "SystemCallFilter=@system-service\nSystemCallErrorNumber=ENOSYS": "",
+	filter, number := "SystemCallFilter=@system-service\n", "SystemCallErrorNumber=ENOSYS"
+	// Each case has the lines of the unit, and then those of its drop-ins.
+	for lines, want := range map[[3]string]string{
+		{"ExecStart=/usr/bin/etcd $OPTIONS\nEnvironmentFile=-/etc/etcd.conf"}: "other-file",
+		{start + "SystemCallFilter=~@privileged @resources"}:                  "system-call-filter",
+		{start + filter + number}:                                             "",
+		{start + filter + number + " # for etch"}:                             "system-call-filter",
+		{start + filter + "[Install]\n" + number}:                             "system-call-filter",
+		{start, filter}:                      "system-call-filter",
+		{start + filter, number}:             "",
+		{start, filter, "SystemCallFilter="}: "",
+		{"ExecStart=/usr/bin/etcd", "EnvironmentFile=/etc/etcd.conf"}: "other-file",
+		{start, "Environment=ETCD_ENABLE_V2=true"}:                    "other-file",
 	} {
-		fine(t, os.WriteFile(path, []byte("[Service]\n"+lines+"\n"), 0o600))
+		fine(t, os.RemoveAll(path+".d"))
+		for i, file := range []string{path, path + ".d/10.conf", path + ".d/20.conf"} {
+			if lines[i] != "" {
+				fine(t, os.MkdirAll(filepath.Dir(file), 0o700))
+				fine(t, os.WriteFile(file, []byte("[Service]\n"+lines[i]+"\n"), 0o600))
+			}
+		}
 		d, status := doctor(t, s.Dir, "--target", "etch", "--config-file", path)
 		var codes []string
 		for _, f := range d.Findings {

@@ -18,7 +18,7 @@ pub fn look(
 ) {
     out.extend(daemon_args(settings, targets));
     // The data directory may be set in a file that was not read, which has a finding of its own.
-    let is_unknown = settings.unit.has_environment_file() && settings.find("data-dir").is_none();
+    let is_unknown = settings.unit.has_other_files() && settings.find("data-dir").is_none();
     if let Some(file) = settings.find("config-file").filter(|file| !file.is_key()) {
         let what = format!("{} names the file {}, which was not checked", file.place(), file.value);
         let finding = Finding::new("other-file", what, "give that file as --config-file");

@@ -10,7 +10,7 @@ use etch_cli::Failure;
 use etch_gotext as go;
 use etch_yaml::{Key, Node, Value, scalar};
 
-use super::unit::Unit;
+use super::unit::{DropIn, Unit, drop_ins};
 use crate::failed;
 
 /// Top-level YAML keys that identify a Kubernetes manifest or Compose file, as opposed to an etcd
@@ -102,10 +102,16 @@ impl Settings {
         }
         let bytes =
             fs::read(path).map_err(|e| failed(go::io_error("open", Path::new(path), &e)))?;
-        Self::parse(&bytes).map_err(|why| failed(format!("{path}{why}")))
+        Self::parse_with(&bytes, &drop_ins(path)?).map_err(|why| failed(format!("{path}{why}")))
     }
 
+    #[cfg(test)]
     pub fn parse(bytes: &[u8]) -> anyhow::Result<Self> {
+        Self::parse_with(bytes, &[])
+    }
+
+    /// Parses the contents of a file, which has `drop_ins` if it is a unit.
+    pub fn parse_with(bytes: &[u8], drop_ins: &[DropIn]) -> anyhow::Result<Self> {
         let place = |e: etch_yaml::Invalid| anyhow!(":{}: {}", e.line, e.why);
         let text = etch_yaml::decode(bytes).map_err(place)?;
         let root = etch_yaml::parse(&text).map_err(place);
@@ -117,7 +123,7 @@ impl Settings {
         let list = scan(&text);
         let has_daemon_args =
             text.lines().any(|line| line.trim_start().starts_with("DAEMON_ARGS="));
-        let unit = Unit::parse(&text);
+        let unit = Unit::parse(&text, drop_ins);
         match (
             list.is_empty() && unit == Unit::default(),
             root.map(|root| matches!(root.value, Value::Null)),
@@ -175,7 +181,7 @@ fn flatten(prefix: &str, keys: &[(Key, Rc<Node>)]) -> Vec<Setting> {
 }
 
 /// Finds flags and `ETCD_*` variables in arbitrary text, skipping comment lines.
-fn scan(text: &str) -> Vec<Setting> {
+pub fn scan(text: &str) -> Vec<Setting> {
     let mut found: Vec<Setting> = Vec::new();
     // Whether the last setting had no `=`. Its value is then the next word, even on the next line.
     let mut waits = false;
