@@ -76,7 +76,7 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
         return Err(PlanError::Refused(
             "no member that answers has data; list the removed members that still have \
          data, or restore a backup with \
-             `cluster init --snapshot`"
+             `cluster init --snapshot`, or the archive with `cluster init --from-archive`"
                 .into(),
         ));
     };

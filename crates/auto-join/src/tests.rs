@@ -141,6 +141,7 @@ fn recovery_is_refused_unless_the_quorum_is_lost_and_all_survivors_compare() {
         (a(), etch(with(voter("b", 2, 4), |member| member.cluster = 8)), "different clusters"),
         (Status { mode: Mode::Observer, ..a() }, silent(), "restart it with --auto-join"),
         (empty("a"), silent(), "no member that answers has data"),
+        (empty("a"), silent(), "`cluster init --from-archive`"),
     ] {
         let why = plan_recovery(&survey([etch(a), b, silent()])).unwrap_err().to_string();
         assert!(why.contains(cause), "{why}");
