@@ -79,6 +79,10 @@ func TestInspectOrdersCopies(t *testing.T) {
 	orders("1, 1 newest", backup, r.Dir)
 	orders("1, 1 newest, 1", backup, s.Dir, r.Dir)
 	hasParts(t, "a broken copy", utl(tool, ".", "inspect", file(t, t.TempDir(), "broken.db", "no database"), backup), "newest", "broken.db: ", "exit status 1")
+	flipped := ok[[]byte](t)(os.ReadFile(backup))
+	flipped[len(flipped)-1] ^= 1
+	hasParts(t, "a wrong checksum", utl(tool, ".", "inspect", file(t, t.TempDir(), "flipped.db", string(flipped)), backup),
+		"flipped.db: expected sha256", "exit status 1")
 
 	// The restored log is shorter than that of the backup, and all IDs are the same.
 	c.restoreMember(t, 0, programs["etcdutl"], backup)
@@ -88,15 +92,64 @@ func TestInspectOrdersCopies(t *testing.T) {
 	s.Stop(t, syscall.SIGTERM)
 	orders("1 cannot be ordered, 1 cannot be ordered", backup, s.Dir)
 
-	for bump, program := range map[string]string{"5": tool, "3000000000": programs["etcdutl"]} {
-		c.restoreMember(t, 0, program, backup, "--bump-revision="+bump, "--mark-compacted")
+	for _, program := range []string{tool, programs["etcdutl"]} {
+		c.restoreMember(t, 0, program, backup, "--bump-revision=3000000000", "--mark-compacted")
 		salvaged := filepath.Join(t.TempDir(), "salvaged.db")
 		hasParts(t, "salvage", utl(tool, ".", "salvage", s.Dir, salvaged), "exit status 0")
 		orders("1 newest, 2 newest, 2 newest", backup, s.Dir, salvaged)
 	}
 }
 
-// TestMembersOfDifferentRestoreTools: only etch's tool records the raise, and the members must agree all the same.
+// TestInspectNoticesAForcedCluster: the forced member has the higher term and index, but lacks a write.
+func TestInspectNoticesAForcedCluster(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch", "etch"})
+	forced := c.members[0]
+	forced.Stop(t, syscall.SIGTERM)
+	others := c.clientExcept(t, 0)
+	until(t, "a write without the member", func() error { _, err := others.Put(timeout(), "key", "lost"); return err })
+	for _, s := range c.members[1:] {
+		s.Stop(t, syscall.SIGKILL)
+	}
+	hasParts(t, "recover", utl(asEtcdutl(t), ".", "recover", forced.Dir), "exit status 0")
+	forced.Start(t)
+	client := newClient(t, forced)
+	var revision int64
+	for range 30 {
+		revision = putValue(t, client, "key", "later")
+	}
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+	forced.Stop(t, syscall.SIGTERM)
+	if rows, warnings := inspectCopies(t, forced.Dir, c.members[1].Dir); !strings.Contains(warnings, "has removed the other voters") {
+		t.Errorf("the copies are ordered: %v\n%s", rows, warnings)
+	}
+}
+
+// TestSmallBumpAfterALargeBump: a compaction deletes the row of the first bump, and the members must still agree.
+func TestSmallBumpAfterALargeBump(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch"})
+	s := c.members[0]
+	restore := func(tool, backup, bump string) *clientv3.Client {
+		s.Stop(t, syscall.SIGTERM)
+		c.restoreMember(t, 0, tool, backup, "--bump-revision="+bump, "--mark-compacted")
+		c.start(t)
+		client := c.client(t)
+		ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), putValue(t, client, bump, ""), clientv3.WithCompactPhysical()))
+		return client
+	}
+	putValue(t, c.client(t), "key", "1")
+	backup := savedSnapshot(t, restore(programs["etcdutl"], savedSnapshot(t, c.client(t)), "6000000000000"))
+	var paths []string
+	for _, tool := range []string{asEtcdutl(t), programs["etcdutl"]} {
+		paths = append(paths, savedSnapshot(t, restore(tool, backup, "5")))
+	}
+	if rows, warnings := inspectCopies(t, paths...); rows[0].LastRaise != rows[1].LastRaise {
+		t.Errorf("the tools leave different histories: %v\n%s", rows, warnings)
+	}
+}
+
+// TestMembersOfDifferentRestoreTools: no tool records the raise, and all members infer the same one.
 func TestMembersOfDifferentRestoreTools(t *testing.T) {
 	t.Parallel()
 	source, client := etch(t)

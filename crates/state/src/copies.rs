@@ -73,6 +73,9 @@ pub enum Unordered {
     MissingFacts,
     /// The copies cannot come from one log. A restore or recovery may have left no record.
     Contradiction,
+    /// One copy has removed all voters of the other copy, or all but one. That is the only trace of
+    /// a recovery that does not raise the revision.
+    RemovedVoters,
 }
 
 impl fmt::Display for Unordered {
@@ -84,6 +87,9 @@ impl fmt::Display for Unordered {
             Self::MissingFacts => "one of them does not tell its history or its term",
             Self::Contradiction => {
                 "their data cannot come from one log, so a restore or recovery may lie between them"
+            }
+            Self::RemovedVoters => {
+                "one of them has removed the other voters, so a recovery may lie between them"
             }
         })
     }

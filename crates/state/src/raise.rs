@@ -106,11 +106,12 @@ impl LastRaise {
     }
 }
 
-/// Finds the last raise of a billion or more after the revision `recorded`. Older releases and
-/// `etcdutl snapshot restore --bump-revision` write no [`LastRaise`].
+/// Finds the last raise of a billion or more after the revision `recorded`. Older releases write
+/// no [`LastRaise`]. Neither does `snapshot restore --bump-revision`: etcd's tool may restore the
+/// other members, and all members must start with the same record.
 ///
-/// Every raise leaves an empty row in the bucket `key`, which compactions keep. The gap before that
-/// row contains a multiple of a billion, so one seek for each multiple finds the row without a scan.
+/// Every raise leaves an empty row in the bucket `key`, and compactions keep the last such row. The
+/// gap before that row contains a multiple of a billion, so one seek for each multiple finds the row.
 /// Damaged rows are skipped: they must not keep a member from starting.
 fn find_unrecorded(snapshot: &Snapshot, recorded: i64, revision: i64) -> Option<i64> {
     let next_billion = |after: i64| (after / FIXED_RAISE + 1).checked_mul(FIXED_RAISE);
@@ -169,15 +170,6 @@ pub fn raise_revision(
     };
     record.write(batch);
     Ok(revision)
-}
-
-/// Records a raise to `revision` that [`offline::bump_revision`] has already committed.
-///
-/// Other members of the new cluster may have been restored by a tool that writes no record. They
-/// infer the number of recoveries, and must arrive at the same number. So it is inferred here too.
-pub fn record_bump(bumped: &Snapshot, revision: i64, batch: &mut Batch) -> io::Result<()> {
-    LastRaise { revision, ..LastRaise::read(bumped, revision)? }.write(batch);
-    Ok(())
 }
 
 #[cfg(test)]

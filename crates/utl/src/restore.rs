@@ -20,7 +20,7 @@ use etch_gotext as go;
 use etch_net::{InitialCluster, urls};
 use etch_raft_node::restore::{NewDirectory, digest};
 use etch_state::members::{Member, cluster_id};
-use etch_state::{offline, raise};
+use etch_state::offline;
 use serde_json::json;
 
 use crate::{exit, failed, files, log, torn};
@@ -251,7 +251,7 @@ impl Restore {
         opened.and_then(|copy| torn::check_copy(&copy)).inspect_err(|_| torn::advise())
     }
 
-    /// Replaces the old cluster's members with the new cluster's members, and raises the revision.
+    /// Replaces the old cluster's members with the new cluster's members, in one commit.
     fn rewrite(&self, disk: &Arc<dyn Disk>, db: &Path) -> anyhow::Result<()> {
         let bolt =
             Bolt::open(Arc::clone(disk), db, backend::Options { grow: 0, ..Default::default() })
@@ -259,14 +259,10 @@ impl Restore {
         let snapshot = bolt.snapshot();
         log::info("utl/restore.rs", "Trimming membership information from the backend...", &[]);
         let mut batch = self.new_directory().rewrite(&snapshot)?;
-        let bumped =
-            (self.bump_revision > 0).then(|| self.bump(&snapshot, &mut batch)).transpose()?;
-        bolt.commit(&mut batch)?;
-        if let Some(revision) = bumped {
-            let mut record = Batch::new();
-            raise::record_bump(&bolt.snapshot(), revision, &mut record)?;
-            bolt.commit(&mut record)?;
+        if self.bump_revision > 0 {
+            self.bump(&snapshot, &mut batch)?;
         }
+        bolt.commit(&mut batch)?;
         let cluster = format!("{:x}", cluster_id(&self.members));
         for member in &self.members {
             let fields = [
@@ -281,8 +277,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Returns the new revision.
-    fn bump(&self, snapshot: &backend::Snapshot, batch: &mut Batch) -> anyhow::Result<i64> {
+    fn bump(&self, snapshot: &backend::Snapshot, batch: &mut Batch) -> anyhow::Result<()> {
         let (old, new) = offline::bump_revision(snapshot, self.bump_revision, batch)?;
         let fields = [
             ("latest-revision", json!(old)),
@@ -291,7 +286,7 @@ impl Restore {
         ];
         log::info("utl/restore.rs", "bumping latest revision", &fields);
         log::info("utl/restore.rs", "marking revision compacted", &[("revision", json!(new))]);
-        Ok(new)
+        Ok(())
     }
 
     /// Returns the directory in which to create the WAL. It is inside the temporary directory,

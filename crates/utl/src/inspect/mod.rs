@@ -13,6 +13,7 @@ use etch_cli::{Command, Failure, Flag, Matches, print_line};
 use etch_disk::backend::Snapshot;
 use etch_disk::fs::File;
 use etch_disk::wal;
+use etch_raft_node::restore::digest;
 use etch_state::copies::CopyPosition;
 use etch_state::members::Members;
 use prost::Message as _;
@@ -23,7 +24,7 @@ use crate::{exit, failed, files, print, torn};
 
 const LONG: &str = "\
 Compares copies of the data: snapshot files, and the data directories of stopped members, observers and read replicas.
-It prints a row for each copy, and marks the newest copy of each history. A restore or a recovery begins a new history.
+It prints a row for each copy, and marks the newest copy of each history. Raising the revision begins a new history.
 No file is changed.
 
 For the data directory of one member, it prints the details instead. Copies with the same cluster ID and the same last
@@ -79,6 +80,10 @@ pub struct Inspected {
 impl Inspected {
     fn of_file(path: &Path, matches: &Matches) -> Result<Self, Failure> {
         let (database, lock) = files::open_to_read(path, matches)?;
+        // A database from a data directory has no checksum at its end.
+        if digest::split(lock.len().map_err(failed)?).1 {
+            digest::read(lock.as_ref(), path, true, |_, _| Ok(())).map_err(failed)?;
+        }
         let position =
             torn::check_buckets(&database).and_then(|()| CopyPosition::read(&database, None));
         let position = position.map_err(|why| files::invalid(&why))?;

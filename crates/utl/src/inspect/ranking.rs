@@ -10,6 +10,7 @@ use etch_cli::table::table;
 use etch_cli::{Failure, Matches, print_line};
 use etch_disk::backend::Snapshot;
 use etch_state::copies::{CopyPosition, Unordered};
+use etch_state::members::Members;
 use etch_state::{auth, offline};
 use serde_json::Value;
 
@@ -112,7 +113,22 @@ fn compare(a: &StoredCopy, b: &StoredCopy) -> Result<Ordering, Unordered> {
             && offline::has_last_writes(&last.database, &first.database, first.position.revision)?)
     };
     // Data that cannot be read does not confirm the order.
-    if continues().unwrap_or(false) { Ok(order) } else { Err(Unordered::Contradiction) }
+    if !continues().unwrap_or(false) {
+        return Err(Unordered::Contradiction);
+    }
+    match has_removed_voters(&last.database, &first.database) {
+        Ok(false) => Ok(order),
+        Ok(true) => Err(Unordered::RemovedVoters),
+        Err(_) => Err(Unordered::Contradiction),
+    }
+}
+
+/// Whether `later` has removed voters of `earlier`, and has kept at most one of them.
+fn has_removed_voters(later: &Snapshot, earlier: &Snapshot) -> io::Result<bool> {
+    let (later, earlier) = (Members::load(later)?, Members::load(earlier)?);
+    let voters = || earlier.iter().filter(|member| !member.is_learner);
+    let removed = voters().filter(|voter| later.removed().any(|id| id == voter.id)).count();
+    Ok(removed > 0 && voters().count() - removed <= 1)
 }
 
 /// Returns the mark of each copy of one history, and a warning if no copy is the newest.
