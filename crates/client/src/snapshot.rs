@@ -116,7 +116,7 @@ impl Client {
                 self.core.stream(picked, &self.options, Method::Snapshot, request).await?;
             let first = stream.message().await.map_err(|status| broken(&status))?;
             let mut first = first.ok_or_else(|| Error::Malformed("an empty snapshot".into()))?;
-            self.core.cluster.accept(first.header.as_ref(), &picked.endpoint.address.text)?;
+            self.core.check_cluster(first.header.as_ref(), &picked.endpoint.address.text).await?;
             let blob = std::mem::take(&mut first.blob);
             Ok(Snapshot { stream, remaining: first.remaining_bytes, blob, first })
         };

@@ -2,16 +2,28 @@
 //!
 //! A restore gives the members at the old addresses a new ID. So the client takes a new ID from an
 //! endpoint that has answered with the old ID. Any other endpoint may belong to a foreign cluster.
+//! A member that was wiped can also start an empty cluster at its old address, so the client first
+//! checks that its other endpoints have left the old cluster too.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
+use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
+use futures_util::future::join_all;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
+use super::erased::Erased;
+use super::unary::Attempt;
+use super::{CallOptions, Core};
 use crate::error::{Error, Result};
+use crate::net::balancer::Picked;
 
 /// The number of remembered endpoints at which the client forgets them, and begins again.
 const ENDPOINTS_MAX: usize = 1024;
+/// How long the other endpoints have to show that the old cluster still runs.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A period in which the cluster has one ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -45,9 +57,15 @@ impl ClusterId {
         ClusterId { state: watch::Sender::default(), is_fixed }
     }
 
-    /// Checks the ID in a response from the endpoint `address`, which may begin a new epoch.
-    pub fn accept(&self, header: Option<&pb::ResponseHeader>, address: &str) -> Result<()> {
-        let found = header.map_or(0, |header| header.cluster_id);
+    /// Returns the current ID if [`ClusterId::accept`] would replace it.
+    fn replaced_by(&self, found: u64, address: &str) -> Option<u64> {
+        let state = self.state.borrow();
+        (!self.is_fixed && found != 0 && found != state.id && state.answered.contains(address))
+            .then_some(state.id)
+    }
+
+    /// Records the ID `found` from the endpoint `address`, which may begin a new epoch.
+    fn accept(&self, found: u64, address: &str) -> Result<()> {
         let is_known = |state: &State| state.id == found && state.answered.contains(address);
         if found == 0 || is_known(&self.state.borrow()) {
             return Ok(());
@@ -99,5 +117,47 @@ impl ClusterId {
         // The wait cannot fail, because `self` owns the channel's sender.
         let ended = state.wait_for(|state| state.epoch != epoch).await;
         ended.map_or(Error::Closed, |state| state.mismatch())
+    }
+}
+
+impl Core {
+    /// Checks the cluster ID in a response from the endpoint `address`, which may begin a new epoch.
+    /// Waits only if the ID is new.
+    pub async fn check_cluster(
+        &self,
+        header: Option<&pb::ResponseHeader>,
+        address: &str,
+    ) -> Result<()> {
+        let found = header.map_or(0, |header| header.cluster_id);
+        if let Some(expected) = self.cluster.replaced_by(found, address)
+            && Box::pin(self.runs_elsewhere(expected, address)).await
+        {
+            return Err(Error::ClusterMismatch { expected, found });
+        }
+        self.cluster.accept(found, address)
+    }
+
+    /// Whether a connected endpoint other than `address` may still belong to the cluster `id`.
+    async fn runs_elsewhere(&self, id: u64, address: &str) -> bool {
+        let request = pb::MemberListRequest { linearizable: false };
+        let request = Erased::new::<pb::MemberListResponse>(request);
+        let (options, token) = (CallOptions::default(), self.tokens.current());
+        let is_witness = async |picked: Picked| {
+            let asking =
+                self.attempt(&picked, &options, token.as_ref(), Method::MemberList, &request, None);
+            match timeout(WITNESS_TIMEOUT, asking).await {
+                Ok(Ok(list)) => list.header().is_some_and(|header| header.cluster_id == id),
+                // The old cluster refuses a token that the new cluster has issued.
+                Ok(Err(Attempt::Refused(error))) => error.wants_token(),
+                Ok(Err(_)) | Err(_) => false,
+            }
+        };
+        let mut checks = Vec::new();
+        for endpoint in self.balancer.endpoints().iter().filter(|e| e.address.text != address) {
+            if let Some(sender) = endpoint.sender() {
+                checks.push(is_witness(Picked { endpoint: endpoint.clone(), sender }));
+            }
+        }
+        join_all(checks).await.contains(&true)
     }
 }

@@ -125,9 +125,10 @@ impl<Q: Message + Send + 'static, A: Message + Default + Send + 'static> Link<Q,
 
     /// Checks the header of the last message. Fails if the message is from another cluster than that
     /// of the owner's epoch, even if the client takes the new ID.
-    pub fn check_cluster(&self, header: Option<&pb::ResponseHeader>) -> Result<()> {
-        if let State::Up(_, Responses { address, .. }) = &self.state {
-            self.core.cluster.accept(header, address).inspect_err(|_| self.suspect_endpoint())?;
+    pub async fn check_cluster(&mut self, header: Option<&pb::ResponseHeader>) -> Result<()> {
+        if let State::Up(_, Responses { address, .. }) = &mut self.state {
+            let checked = self.core.check_cluster(header, address).await;
+            checked.inspect_err(|_| self.suspect_endpoint())?;
         }
         self.core.cluster.check(self.options.epoch)
     }

@@ -231,7 +231,7 @@ impl Core {
             let answer =
                 self.attempt(&picked, options, token.as_ref(), call.method, request, limit).await;
             let failed = match answer {
-                Ok(answer) => return self.accept(answer, &picked),
+                Ok(answer) => return self.accept(answer, &picked).await,
                 Err(failed) => failed,
             };
             if matches!(failed, Attempt::NotSent(_) | Attempt::NotServing) {
@@ -243,12 +243,13 @@ impl Core {
     }
 
     /// Returns the response, or an error if it has the ID of a different cluster.
-    fn accept(
+    async fn accept(
         &self,
         answer: Box<dyn ErasedResponse>,
         picked: &Picked,
     ) -> Result<Box<dyn ErasedResponse>> {
-        let accepted = self.cluster.accept(answer.header(), &picked.endpoint.address.text);
+        let header = answer.header().copied();
+        let accepted = self.check_cluster(header.as_ref(), &picked.endpoint.address.text).await;
         accepted.inspect_err(|_| picked.endpoint.suspect())?;
         Ok(answer)
     }

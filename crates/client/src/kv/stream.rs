@@ -222,7 +222,7 @@ impl RangeCall {
         };
         let Some(message) = message else { return Ok(None) };
         let piece = message.range_response.unwrap_or_default();
-        core.cluster.accept(piece.header.as_ref(), &endpoint.address.text)?;
+        core.check_cluster(piece.header.as_ref(), &endpoint.address.text).await?;
         Ok(Some(piece))
     }
 }

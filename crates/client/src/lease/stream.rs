@@ -111,7 +111,7 @@ impl Task {
                 },
                 event = self.link.next() => match event {
                     LinkEvent::Opening => self.keeper.on_broken(Instant::now()),
-                    LinkEvent::Message(response) => self.answer(response),
+                    LinkEvent::Message(response) => self.answer(response).await,
                     LinkEvent::Broken(error) => self.on_broken(error).await,
                 },
                 () = self.silence.redialed(&core.balancer) => self.reopen_after(Duration::ZERO),
@@ -162,8 +162,8 @@ impl Task {
         }
     }
 
-    fn answer(&mut self, response: pb::LeaseKeepAliveResponse) {
-        if let Err(error) = self.link.check_cluster(response.header.as_ref()) {
+    async fn answer(&mut self, response: pb::LeaseKeepAliveResponse) {
+        if let Err(error) = self.link.check_cluster(response.header.as_ref()).await {
             return self.keeper.lose_all(&error);
         }
         self.link.on_accepted();

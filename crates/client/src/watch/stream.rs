@@ -253,7 +253,7 @@ impl Task {
     }
 
     async fn response(&mut self, response: pb::WatchResponse) {
-        if let Err(error) = self.link.check_cluster(response.header.as_ref()) {
+        if let Err(error) = self.link.check_cluster(response.header.as_ref()).await {
             return self.end_all(&error);
         }
         if response.created {

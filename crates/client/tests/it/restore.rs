@@ -120,6 +120,30 @@ fn only_an_endpoint_that_has_answered_with_the_old_id_brings_a_new_id() {
 }
 
 #[test]
+fn a_wiped_member_does_not_take_the_client_from_its_cluster() {
+    each(async |cluster| {
+        let stray = Server::start(cluster.kind).await;
+        let members = [Moving::start(&cluster).await, Moving::start(&cluster).await];
+        let client = client(&members[0].proxy.endpoint).await;
+        client.put("a", "1").await.expect("put");
+        client.set_endpoints(members.iter().map(|member| &member.proxy.endpoint)).expect("two");
+        client.status(&members[1].proxy.endpoint).await.expect("connected");
+
+        members[0].move_to(&stray).await;
+        let is_refused = async || {
+            let status = client.status(&members[0].proxy.endpoint).await;
+            matches!(status, Err(Error::ClusterMismatch { .. }))
+        };
+        assert!(is_refused().await);
+        assert_eq!(client.get("a").await.expect("the cluster answers").count, 1);
+
+        // After a restore, all members have the new ID.
+        members[1].move_to(&stray).await;
+        assert!(!is_refused().await);
+    });
+}
+
+#[test]
 fn a_resolver_continues_under_a_new_id() {
     each(async |old| {
         let new = Server::start(old.kind).await;
