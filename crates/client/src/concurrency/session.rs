@@ -126,7 +126,7 @@ impl IntoFuture for SessionBuilder {
                     return Err(error);
                 }
             };
-            let state = Mutex::new(Ok(kept.probe()));
+            let state = Mutex::new(kept.probe());
             let (running, is_keeping) = watch::channel(());
             let keeping = client.core.runtime.spawn(async move {
                 kept.lost().await;

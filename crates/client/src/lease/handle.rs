@@ -6,9 +6,10 @@ use std::task::{Context, Poll, ready};
 
 use etch_api::pb::etcdserverpb as pb;
 use futures_core::Stream;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_stream::wrappers::WatchStream;
 
 use super::stream::Command;
@@ -49,15 +50,13 @@ pub(super) type Holder = watch::Sender<LeaseStatus>;
 #[must_use = "dropping it no longer keeps the lease alive"]
 pub struct KeepAlive {
     id: i64,
-    status: WatchStream<LeaseStatus>,
-    ended: bool,
+    /// `None` once the handle has reported the loss of the lease, which also ends its renewals.
+    renewals: Option<Renewals>,
     /// The response to the first renewal.
     pub(super) first: pb::LeaseKeepAliveResponse,
-    /// Declared after `status`, because the task must find the channel closed.
-    probe: LeaseProbe,
 }
 
-debug_fields!(KeepAlive { id, ended });
+debug_fields!(KeepAlive { id });
 
 // `WatchStream` hides its future's type, but a panic cannot leave a `watch` channel inconsistent.
 impl UnwindSafe for KeepAlive {}
@@ -101,11 +100,14 @@ impl KeepAlive {
         let probe = LeaseProbe { status: status.clone(), release: Release(id, commands.clone()) };
         let status = WatchStream::from_changes(status);
         let _ = commands.send(Command::Keep(id, holder));
-        KeepAlive { id, status, ended: false, first: pb::LeaseKeepAliveResponse::default(), probe }
+        let renewals = Some(Renewals { status, expiry: None, probe });
+        KeepAlive { id, renewals, first: pb::LeaseKeepAliveResponse::default() }
     }
 
-    pub(crate) fn probe(&self) -> LeaseProbe {
-        self.probe.clone()
+    /// Returns a probe, unless the handle has reported the loss of the lease.
+    pub(crate) fn probe(&self) -> Result<LeaseProbe> {
+        let renewals = self.renewals.as_ref().ok_or(Error::LeaseLost(self.id))?;
+        Ok(renewals.probe.clone())
     }
 
     /// Returns the ID of the lease.
@@ -119,7 +121,7 @@ impl KeepAlive {
     }
 
     /// Waits for a renewal, and returns the newest unread response. If the lease is lost, returns
-    /// an error once and `None` afterwards.
+    /// an error once and `None` afterwards. A lease counts as lost as soon as it may have expired.
     pub async fn next(&mut self) -> Option<Result<pb::LeaseKeepAliveResponse>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
@@ -140,15 +142,52 @@ impl Stream for KeepAlive {
     type Item = Result<pb::LeaseKeepAliveResponse>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.ended {
-            return Poll::Ready(None);
+        let Some(renewals) = &mut self.renewals else { return Poll::Ready(None) };
+        let item = ready!(renewals.poll_next(cx));
+        if item.is_err() {
+            self.renewals = None;
         }
-        let item = match ready!(Pin::new(&mut self.status).poll_next(cx)) {
-            Some(LeaseStatus::Alive { response, .. }) => Ok(response),
-            Some(LeaseStatus::Lost(error)) => Err(error),
-            Some(LeaseStatus::Unconfirmed) | None => Err(Error::Closed),
-        };
-        self.ended = item.is_err();
         Poll::Ready(Some(item))
+    }
+}
+
+/// The receiving side of a lease's renewals.
+struct Renewals {
+    status: WatchStream<LeaseStatus>,
+    /// Wakes the reader at the lease's deadline, even if the client's runtime is blocked.
+    expiry: Option<Pin<Box<Sleep>>>,
+    /// Declared after `status`, because the task must find the channel closed.
+    probe: LeaseProbe,
+}
+
+impl Renewals {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<pb::LeaseKeepAliveResponse>> {
+        Poll::Ready(match Pin::new(&mut self.status).poll_next(cx) {
+            Poll::Ready(Some(LeaseStatus::Alive { response, .. })) => {
+                self.probe.deadline().map(|_| response)
+            }
+            Poll::Ready(Some(LeaseStatus::Lost(error))) => Err(error),
+            Poll::Ready(Some(LeaseStatus::Unconfirmed) | None) => Err(Error::Closed),
+            Poll::Pending => Err(ready!(self.poll_expiry(cx))),
+        })
+    }
+
+    /// Completes when the lease's deadline has passed.
+    fn poll_expiry(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
+        if *self.probe.status.borrow() == LeaseStatus::Unconfirmed {
+            return Poll::Pending;
+        }
+        loop {
+            let deadline = match self.probe.deadline() {
+                Ok(deadline) => deadline,
+                Err(error) => return Poll::Ready(error),
+            };
+            // Outside of tokio there is no timer.
+            if Handle::try_current().is_err() {
+                return Poll::Pending;
+            }
+            // A new timer belongs to the runtime that polls now.
+            ready!(self.expiry.insert(Box::pin(sleep_until(deadline))).as_mut().poll(cx));
+        }
     }
 }

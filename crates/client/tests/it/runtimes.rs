@@ -57,6 +57,18 @@ fn background_work_outlives_the_runtime_that_asked_for_it() {
     assert!(!session.is_lost());
 }
 
+#[test]
+fn a_keep_alive_reports_its_expiry_while_the_runtime_of_its_client_is_idle() {
+    let cluster = Cluster::start(1).expect("a server");
+    let idle = one_thread();
+    let mut kept = wait(&idle, async {
+        let client = cluster.client().await.expect("a client");
+        let lease = client.lease_grant(2).await.expect("grant").id;
+        client.lease_keep_alive(lease).await.expect("renewed")
+    });
+    assert_eq!(wait(&one_thread(), kept.lost()), Error::LeaseLost(kept.id()));
+}
+
 /// Readers in another runtime must not hang.
 #[test]
 fn watches_and_renewals_end_with_the_runtime_of_their_client() {
