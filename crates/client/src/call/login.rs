@@ -89,15 +89,16 @@ impl Core {
     }
 
     /// Completes when another attempt is more likely to succeed than the attempt on `picked`: the
-    /// endpoint has a new connection, or its member has lost its leader or does not answer. Even the
-    /// only endpoint may be a load balancer that sends the next attempt to another member.
+    /// endpoint has a new connection, or its member fails a linearizable read, which a login needs too.
+    /// Even the only endpoint may be a load balancer that sends the next attempt to another member.
     async fn until_doubtful(&self, picked: &Picked) {
-        let request = Erased::new::<pb::StatusResponse>(pb::StatusRequest {});
+        let request = pb::MemberListRequest { linearizable: true };
+        let request = Erased::new::<pb::MemberListResponse>(request);
         let checks = async {
             loop {
                 sleep(CHECK_INTERVAL).await;
-                let check = self.ask_with_leader(picked, Method::Status, &request);
-                // A member reports a missing leader before it refuses a call for its missing token.
+                let check = self.ask_with_leader(picked, Method::MemberList, &request);
+                // A member waits for its leader before it refuses this call for its missing token.
                 match timeout(CHECK_INTERVAL, check).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) if !error.is_transient() => {}

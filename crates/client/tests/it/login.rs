@@ -19,10 +19,12 @@ enum Condition {
     Busy,
     /// Refuses calls that require a leader, and holds other logins back.
     Leaderless,
+    /// Knows a leader that it cannot reach, and answers only status requests.
+    CutOff,
     Frozen,
 }
 
-/// A mock member that counts its logins and status requests.
+/// A mock member that counts its logins and health checks.
 struct Member {
     mock: Mock,
     condition: watch::Sender<Condition>,
@@ -38,7 +40,7 @@ impl Member {
         let mock = Mock::start(move |call| {
             let [logins, checks] = &counters;
             logins.fetch_add(usize::from(is(&call, Method::Authenticate)), SeqCst);
-            checks.fetch_add(usize::from(is(&call, Method::Status)), SeqCst);
+            checks.fetch_add(usize::from(is(&call, Method::MemberList)), SeqCst);
             answer(call, current.clone())
         });
         Member { mock: mock.await, condition, logins, checks }
@@ -56,7 +58,7 @@ fn is(call: &Call, method: Method) -> bool {
 async fn answer(mut call: Call, mut condition: watch::Receiver<Condition>) {
     let refuse = |call: Call, error: EtcdError| call.end(error.code() as u32, error.message());
     let now = *condition.borrow();
-    if now == Condition::Frozen {
+    if now == Condition::Frozen || (now == Condition::CutOff && !is(&call, Method::Status)) {
         pending::<()>().await;
     }
     if now == Condition::Leaderless && call.head.headers.contains_key("hasleader") {
@@ -88,7 +90,7 @@ async fn with_waiting_login() -> ([Member; 2], tokio::task::JoinHandle<()>) {
 
 #[test]
 fn a_login_leaves_a_member_that_loses_its_leader_or_freezes() {
-    for failure in [Condition::Leaderless, Condition::Frozen] {
+    for failure in [Condition::Leaderless, Condition::CutOff, Condition::Frozen] {
         run(async {
             let ([first, other], login) = with_waiting_login().await;
             first.condition.send_replace(failure);
