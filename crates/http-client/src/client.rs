@@ -96,16 +96,17 @@ impl Client {
         Client::new(Arc::clone(&self.dialer))
     }
 
-    /// Sends a request to the server that has these URLs, and returns the first response, whatever
-    /// its status is. The request's URI must be only a path. The server may get the request once for
-    /// each URL. If all URLs fail, the error of a URL that has accepted a connection is preferred.
+    /// Sends a request to the server that has these URLs, and returns the first response. After
+    /// the status 502, 503 or 504, which may come from a load balancer, the other URLs are tried first.
+    /// The request's URI must be only a path. The server may get the request once for each URL. If
+    /// all URLs fail, the error of a URL that has accepted a connection is preferred.
     pub async fn call(
         &self,
         urls: &[String],
         request: Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        self.call_until(urls, request, limits, |_| true).await
+        self.call_until(urls, request, limits, |status| !matches!(status.as_u16(), 502..=504)).await
     }
 
     /// Like [`Client::call`], but treats a response like an error unless `is_final` accepts its
@@ -164,6 +165,7 @@ impl Client {
         let mut pause = None;
         loop {
             let may_send = !untried.is_empty() && (sent.is_empty() || !is_exclusive);
+            let is_answered = sent.is_empty() && matches!(last, Some(Ok(_)));
             let next = async {
                 if let Some(pause) = pause {
                     sleep(pause).await;
@@ -194,6 +196,8 @@ impl Client {
                         last = last.or(errors.pop().map(Err));
                     }
                 },
+                // The response may be the server's own, so do not wait long for a dead URL.
+                () = sleep(limits.time / RESEND_DIVISOR), if may_send && is_answered => break,
                 else => break,
             }
         }

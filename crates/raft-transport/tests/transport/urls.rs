@@ -147,15 +147,17 @@ async fn the_timeout_covers_all_urls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_url_whose_response_is_not_final_is_passed_over() {
+async fn a_url_whose_proxy_cannot_reach_the_member_is_passed_over() {
     let (network, client) = Network::with([Path::BadGateway, Path::Works(10)]);
     let status = async || {
-        let (urls, request) = (urls(), Request::new(Bytes::new()));
-        let answer = client.call_until(&urls, request, LIMITS, |status| status.is_success()).await;
+        let answer = client.call(&urls(), Request::new(Bytes::new()), LIMITS).await;
         answer.expect("a response").status()
     };
     assert_eq!(status().await, StatusCode::OK);
     network.set([Path::BadGateway; 2]);
     assert_eq!(status().await, StatusCode::BAD_GATEWAY);
     assert_eq!(network.requests(), [0, 1, 1, 0]);
+
+    let (_, client) = Network::with([Path::BadGateway, Path::Dead]);
+    assert_eq!(call_ms(&client).await, 2000);
 }
