@@ -22,9 +22,6 @@ const MALFORMED: ProtocolError =
 const FRAME_SIZE_MAX: usize = (1 << 24) - 1;
 /// How much of a GOAWAY's text is kept.
 const GOAWAY_TEXT_MAX: usize = 256;
-/// The connection's receive window is refilled after this many bytes have arrived, whether or not
-/// the calls have consumed them.
-const REFILL: u32 = 16 << 20;
 /// The maximum number of unsent bytes. Only acknowledgements can exceed it, when a server keeps
 /// sending pings but does not read.
 const BACKLOG_MAX: usize = 16 << 20;
@@ -103,10 +100,8 @@ impl State {
     }
 
     fn data(&mut self, head: FrameHead, data: &[u8]) -> Received {
-        self.received += head.len as u32;
-        if self.received >= REFILL {
-            let received = std::mem::take(&mut self.received);
-            self.put(kind::WINDOW_UPDATE, 0, 0, &received.to_be_bytes());
+        if self.receive_window.consume(head.len) {
+            self.refill_connection();
         }
         let Some(&slot) = self.by_id.get(&head.stream) else { return Ok(()) };
         let stream = self.stream(slot);

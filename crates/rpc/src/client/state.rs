@@ -12,7 +12,10 @@ use bytes::{Buf, BytesMut};
 use tokio::sync::Notify;
 
 use super::headers::{self, Common, Metadata, Responses};
-use super::window::{EARLY_WINDOW_BYTES, LargeResponse, WINDOW_MIN, stream_window};
+use super::window::{
+    CONNECTION_WINDOW_MIN, ConnectionWindow, EARLY_WINDOW_BYTES, LargeResponse, WINDOW_MIN,
+    stream_window,
+};
 use super::{Failed, RESETS_PER_PERIOD, RetireReason};
 use crate::clock::now;
 use crate::codec::Output;
@@ -135,8 +138,7 @@ pub(super) struct State {
     /// Whether the server's first SETTINGS frame has arrived.
     pub(super) has_settings: bool,
     pub(super) activity: u64,
-    /// Received bytes that have not been returned to the connection's window.
-    pub(super) received: u32,
+    pub(super) receive_window: ConnectionWindow,
     /// [`EARLY_WINDOW_BYTES`], unless a test has a budget of its own.
     pub(super) early_window_bytes: &'static AtomicUsize,
     pub(super) responses: Responses,
@@ -169,7 +171,7 @@ impl State {
             max_header_bytes: usize::MAX,
             has_settings: false,
             activity: 0,
-            received: 0,
+            receive_window: ConnectionWindow::new(),
             early_window_bytes: &EARLY_WINDOW_BYTES,
             responses: Responses::new(),
             partial: None,
@@ -187,7 +189,7 @@ impl State {
             settings.extend(value.to_be_bytes());
         }
         state.put(kind::SETTINGS, 0, 0, &settings);
-        state.put(kind::WINDOW_UPDATE, 0, 0, &(MAX_WINDOW as u32 - DEFAULT_WINDOW).to_be_bytes());
+        state.put_window_update(0, CONNECTION_WINDOW_MIN - DEFAULT_WINDOW as usize);
         state
     }
 
@@ -217,6 +219,17 @@ impl State {
         self.out.put(&head(payload.len(), kind, flags, id));
         self.out.put(payload);
         self.wake();
+    }
+
+    fn put_window_update(&mut self, id: u32, more: usize) {
+        if more > 0 {
+            self.put(kind::WINDOW_UPDATE, 0, id, &(more as u32).to_be_bytes());
+        }
+    }
+
+    pub(super) fn refill_connection(&mut self) {
+        let more = self.receive_window.refill();
+        self.put_window_update(0, more);
     }
 
     fn wake(&mut self) {
@@ -250,6 +263,7 @@ impl State {
         let Some(stream) = self.slots[slot].take() else { return };
         if let Some(large) = &stream.large {
             self.early_window_bytes.fetch_sub(large.early, Relaxed);
+            self.receive_window.early -= large.early;
         }
         if !stream.is_queued {
             self.free.push(slot);
@@ -297,7 +311,9 @@ impl State {
             None => (stream_window(stream.taken), false),
             Some(large) => {
                 let early = large.early;
-                (large.window(received, self.early_window_bytes), large.early > early)
+                let window = large.window(received, self.early_window_bytes);
+                self.receive_window.early += large.early - early;
+                (window, large.early > early)
             }
         };
         // Refill only after a quarter of the window is used, to send few WINDOW_UPDATE frames.
@@ -313,8 +329,9 @@ impl State {
         let more = more.min(MAX_WINDOW as usize - stream.receive_window);
         stream.receive_window += more;
         let id = stream.id;
-        if more > 0 {
-            self.put(kind::WINDOW_UPDATE, 0, id, &(more as u32).to_be_bytes());
+        self.put_window_update(id, more);
+        if has_grown {
+            self.refill_connection();
         }
     }
 

@@ -1,9 +1,10 @@
-//! The size of a stream's receive window.
+//! The sizes of the receive windows of a connection and its streams.
 //!
 //! A large response needs a large window to arrive in few round trips. But the server sends all that
 //! the windows allow, and on a narrow link those bytes wait in the buffers of a load balancer, ahead
 //! of the lease renewals of the same connection. So a large response gets a large window only after
-//! its first bytes have shown that the link can carry that window within `QUEUE_TIME`.
+//! its first bytes have shown that the link can carry that window within `QUEUE_TIME`. The
+//! connection's window limits the sum of many small windows in the same way.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -31,6 +32,59 @@ const QUEUE_TIME: Duration = Duration::from_secs(1);
 /// How many bytes of a response must have arrived before their rate counts. Fewer bytes may be a
 /// burst that a rate limiter has let through.
 const SAMPLE_BYTES_MIN: usize = WINDOW_MIN - WINDOW_MIN / 8;
+/// The smallest window of a connection.
+pub(super) const CONNECTION_WINDOW_MIN: usize = 2 * WINDOW_MIN;
+/// A connection's window grows by the bytes that have arrived in one such period.
+const RATE_PERIOD: Duration = Duration::from_millis(500);
+
+/// The window of a connection. It is refilled as bytes arrive, whether or not the calls consume them.
+pub(super) struct ConnectionWindow {
+    /// The size of the window at the last refill.
+    size: usize,
+    /// The bytes that have arrived since the last refill.
+    used: usize,
+    /// The sum of the early windows of the connection's streams.
+    pub(super) early: usize,
+    period_start: Instant,
+    /// The bytes that have arrived in the previous and in the current `RATE_PERIOD`.
+    arrived: [usize; 2],
+}
+
+impl ConnectionWindow {
+    /// Creates a window of `CONNECTION_WINDOW_MIN` bytes.
+    pub(super) fn new() -> Self {
+        Self {
+            size: CONNECTION_WINDOW_MIN,
+            used: 0,
+            early: 0,
+            period_start: now(),
+            arrived: [0; 2],
+        }
+    }
+
+    /// Counts bytes that have arrived. Returns whether a refill is due.
+    pub(super) fn consume(&mut self, len: usize) -> bool {
+        self.used += len;
+        self.used >= CONNECTION_WINDOW_MIN / 4
+    }
+
+    /// Adapts the window to the link's rate, and returns the increment for a WINDOW_UPDATE frame.
+    pub(super) fn refill(&mut self) -> usize {
+        let now = now();
+        let elapsed = now - self.period_start;
+        if elapsed >= RATE_PERIOD {
+            self.arrived = [if elapsed < 2 * RATE_PERIOD { self.arrived[1] } else { 0 }, 0];
+            self.period_start = now;
+        }
+        let used = std::mem::take(&mut self.used);
+        self.arrived[1] += used;
+        let carried = self.arrived[0].max(self.arrived[1]).min(EARLY_WINDOW_BYTES_MAX);
+        // A window that has been granted cannot be taken back.
+        let open = self.size.saturating_sub(used);
+        self.size = open.max(CONNECTION_WINDOW_MIN + carried.max(self.early));
+        self.size - open
+    }
+}
 
 /// Returns the window of a stream that is no [`LargeResponse`], after `taken` bytes were consumed.
 pub(super) fn stream_window(taken: usize) -> usize {

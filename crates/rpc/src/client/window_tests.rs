@@ -4,7 +4,9 @@ use std::task::Waker;
 
 use bytes::BytesMut;
 
-use super::window::{EARLY_WINDOW_BYTES_MAX, STREAM_WINDOW_MAX, WINDOW_MAX, WINDOW_MIN};
+use super::window::{
+    CONNECTION_WINDOW_MIN, EARLY_WINDOW_BYTES_MAX, STREAM_WINDOW_MAX, WINDOW_MAX, WINDOW_MIN,
+};
 use super::*;
 use crate::codec::frame::{FrameHead, HEAD, MAX_FRAME, head, kind, number};
 use crate::payload::{Kind, prefix};
@@ -19,6 +21,8 @@ struct Bench {
     channel: Channel,
     /// The unsent response and the send window of each stream.
     streams: Vec<(Bytes, usize)>,
+    /// The connection's send window.
+    window: usize,
 }
 
 impl Bench {
@@ -26,7 +30,11 @@ impl Bench {
         let mut state = State::new(Common::new("member", false));
         state.early_window_bytes = Box::leak(Box::default());
         assert!(state.out.take().starts_with(PREFACE));
-        Self { channel: Channel(Rc::new(RefCell::new(state))), streams: Vec::new() }
+        Self {
+            channel: Channel(Rc::new(RefCell::new(state))),
+            streams: Vec::new(),
+            window: CONNECTION_WINDOW_MIN,
+        }
     }
 
     /// Starts a call whose response has `count` messages of `len` bytes.
@@ -57,13 +65,17 @@ impl Bench {
         let mut sent = Bytes::from(state.out.take());
         while let Some(head) = FrameHead::parse(&sent) {
             let frame = sent.split_to(HEAD + head.len);
-            if head.kind == kind::WINDOW_UPDATE && head.stream != 0 {
-                self.streams[head.stream as usize / 2].1 +=
-                    number(&frame[HEAD..]).unwrap() as usize;
+            if head.kind == kind::WINDOW_UPDATE {
+                let window = match head.stream {
+                    0 => &mut self.window,
+                    id => &mut self.streams[id as usize / 2].1,
+                };
+                *window += number(&frame[HEAD..]).unwrap() as usize;
             }
         }
         for (id, (unsent, window)) in (1..).step_by(2).zip(&mut self.streams) {
-            let allowed = unsent.split_to(unsent.len().min(*window).min(max));
+            let allowed = unsent.split_to(unsent.len().min(*window).min(self.window).min(max));
+            self.window -= allowed.len();
             *window -= allowed.len();
             for data in allowed.chunks(MAX_FRAME) {
                 let frame = [&head(data.len(), kind::DATA, 0, id)[..], data].concat();
@@ -168,6 +180,29 @@ async fn lists_queue_at_most_a_second_of_data_on_a_narrow_link() {
             queued_max = queued_max.max(queued.sum());
         }
         assert!(queued_max <= bytes_per_second + LISTS * WINDOW_MIN, "{queued_max} bytes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_streams_share_a_window_that_follows_the_rate_of_the_link() {
+    const STREAMS: usize = 20;
+    // The window queues less than 2 s of data on a narrow link, and does not slow a wide link.
+    for (bytes_per_second, windows) in
+        [(500_000, 0..1_000_000), (50_000_000, STREAMS * WINDOW_MIN..usize::MAX)]
+    {
+        let mut bench = Bench::new();
+        let calls = [(); STREAMS].map(|()| bench.call(32, 32 << 10));
+        let mut window_max = 0;
+        while bench.streams.iter().any(|(unsent, _)| !unsent.is_empty()) {
+            tokio::time::advance(Duration::from_millis(50)).await;
+            bench.deliver(bytes_per_second / 20 / STREAMS);
+            for call in &calls {
+                while poll_once(call.next(usize::MAX)).is_ready() {}
+            }
+            bench.deliver(0);
+            window_max = window_max.max(bench.window);
+        }
+        assert!(windows.contains(&window_max), "{window_max} bytes");
     }
 }
 
