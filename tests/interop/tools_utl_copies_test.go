@@ -125,7 +125,8 @@ func TestInspectNoticesAForcedCluster(t *testing.T) {
 	}
 }
 
-// TestSmallBumpAfterALargeBump: a compaction deletes the row of the first bump, and the members must still agree.
+// TestSmallBumpAfterALargeBump: a compaction deletes the row of the first bump, and the members must still
+// count the same recoveries.
 func TestSmallBumpAfterALargeBump(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch"})
@@ -141,15 +142,44 @@ func TestSmallBumpAfterALargeBump(t *testing.T) {
 	putValue(t, c.client(t), "key", "1")
 	backup := savedSnapshot(t, restore(programs["etcdutl"], savedSnapshot(t, c.client(t)), "6000000000000"))
 	var paths []string
+	var recoveries []any
 	for _, tool := range []string{asEtcdutl(t), programs["etcdutl"]} {
 		paths = append(paths, savedSnapshot(t, restore(tool, backup, "5")))
+		status := c.awaitPeerStatus(t, 0, "runs", func(status map[string]any) bool { return status["member"] != nil })
+		recoveries = append(recoveries, status["member"].(map[string]any)["recoveries"])
 	}
-	if rows, warnings := inspectCopies(t, paths...); rows[0].LastRaise != rows[1].LastRaise {
-		t.Errorf("the tools leave different histories: %v\n%s", rows, warnings)
+	if recoveries[0] != recoveries[1] {
+		t.Errorf("the tools leave different counts of recoveries: %v", recoveries)
+	}
+	if rows, _ := inspectCopies(t, backup, paths[0]); rows[1].LastRaise != rows[0].Revision+5 {
+		t.Errorf("the small bump is not recorded: %v", rows)
 	}
 }
 
-// TestMembersOfDifferentRestoreTools: no tool records the raise, and all members infer the same one.
+// TestBumpOfASalvagedFile: all keys of the file are older than its last raise.
+func TestBumpOfASalvagedFile(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch"})
+	s, tool := c.members[0], asEtcdutl(t)
+	putValue(t, c.client(t), "key", "1")
+	backup := savedSnapshot(t, c.client(t))
+	s.Stop(t, syscall.SIGTERM)
+	c.restoreMember(t, 0, tool, backup, "--bump-revision=6000000000000", "--mark-compacted")
+	salvaged := filepath.Join(t.TempDir(), "salvaged.db")
+	hasParts(t, "salvage", utl(tool, ".", "salvage", s.Dir, salvaged), "exit status 0")
+	for _, s.Program = range []string{"etch", "etcd"} {
+		c.restoreMember(t, 0, programs["etcdutl"], salvaged, "--bump-revision=1000000000", "--mark-compacted")
+		s.Start(t)
+		client := newClient(t, s)
+		readsValue(t, client, "key", "1")
+		if revision := putValue(t, client, "key", "2"); revision != 6001000000003 {
+			t.Errorf("%s continues at revision %d", s.Program, revision)
+		}
+		s.Stop(t, syscall.SIGTERM)
+	}
+}
+
+// TestMembersOfDifferentRestoreTools: only our tool records the raise, and all members find the same raise.
 func TestMembersOfDifferentRestoreTools(t *testing.T) {
 	t.Parallel()
 	source, client := etch(t)

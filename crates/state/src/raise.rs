@@ -81,23 +81,51 @@ pub struct LastRaise {
     restore: Option<Restore>,
 }
 
+/// The stored form of a [`LastRaise`].
+#[derive(Default, Serialize, Deserialize)]
+struct Row {
+    #[serde(flatten)]
+    last: LastRaise,
+    /// The revision after a later `snapshot restore --bump-revision`. That command leaves `last` as
+    /// it is: other tools may restore the other members, and all must count the same recoveries.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bumped: Option<i64>,
+}
+
+impl Row {
+    fn read(snapshot: &Snapshot) -> io::Result<Self> {
+        let row = snapshot.get(Bucket::Meta, KEY)?.map(serde_json::from_slice::<Self>);
+        let row = row.transpose().map_err(|why| damaged(format!("`etchLastRaise`: {why}")))?;
+        Ok(row.unwrap_or_default())
+    }
+
+    fn write(&self, batch: &mut Batch) {
+        batch.put(Bucket::Meta, KEY, serde_json::to_vec(self).expect("plain data").into());
+    }
+}
+
+/// Records that `snapshot restore --bump-revision` raises the store to `revision`.
+pub fn record_bump(snapshot: &Snapshot, revision: i64, batch: &mut Batch) -> io::Result<()> {
+    Row { bumped: Some(revision), ..Row::read(snapshot)? }.write(batch);
+    Ok(())
+}
+
 impl LastRaise {
     /// Reads the record from a database whose store is at `revision`.
     pub fn read(snapshot: &Snapshot, revision: i64) -> io::Result<Self> {
-        let row = snapshot.get(Bucket::Meta, KEY)?.map(serde_json::from_slice::<Self>);
-        let row = row.transpose().map_err(|why| damaged(format!("`etchLastRaise`: {why}")))?;
-        let mut last = row.unwrap_or_default();
+        let Row { mut last, bumped } = Row::read(snapshot)?;
         if let Some(raised) = find_unrecorded(snapshot, last.revision, revision) {
             let billions = raised.abs_diff(last.revision) / FIXED_RAISE.unsigned_abs();
             last.recoveries = last.recoveries.saturating_add(billions);
             last.revision = raised;
         }
+        last.revision = last.revision.max(bumped.unwrap_or(0));
         Ok(last)
     }
 
     /// Adds the record to a batch.
     pub fn write(&self, batch: &mut Batch) {
-        batch.put(Bucket::Meta, KEY, serde_json::to_vec(self).expect("plain data").into());
+        Row { last: self.clone(), bumped: None }.write(batch);
     }
 
     /// Returns the restore that has created `cluster`, if there was one.
@@ -106,9 +134,8 @@ impl LastRaise {
     }
 }
 
-/// Finds the last raise of a billion or more after the revision `recorded`. Older releases write
-/// no [`LastRaise`]. Neither does `snapshot restore --bump-revision`: etcd's tool may restore the
-/// other members, and all members must start with the same record.
+/// Finds the last raise of a billion or more after the revision `recorded`. Older releases and
+/// `snapshot restore --bump-revision` do not count their raises in the [`LastRaise`].
 ///
 /// Every raise leaves an empty row in the bucket `key`, and compactions keep the last such row. The
 /// gap before that row contains a multiple of a billion, so one seek for each multiple finds the row.

@@ -20,7 +20,7 @@ use etch_gotext as go;
 use etch_net::{InitialCluster, urls};
 use etch_raft_node::restore::{NewDirectory, digest};
 use etch_state::members::{Member, cluster_id};
-use etch_state::offline;
+use etch_state::{offline, raise};
 use serde_json::json;
 
 use crate::{exit, failed, files, log, torn};
@@ -279,6 +279,7 @@ impl Restore {
 
     fn bump(&self, snapshot: &backend::Snapshot, batch: &mut Batch) -> anyhow::Result<()> {
         let (old, new) = offline::bump_revision(snapshot, self.bump_revision, batch)?;
+        raise::record_bump(snapshot, new, batch)?;
         let fields = [
             ("latest-revision", json!(old)),
             ("bump-amount", json!(self.bump_revision)),

@@ -149,10 +149,12 @@ fn copy_live(
 ) -> io::Result<Losses> {
     let (root, revision) = newest_root(store)?;
     let mut batch = copy_tables(&root)?;
-    // The copy lacks the empty rows by which an unrecorded raise is found.
+    // The copy has too few rows to show an unrecorded raise.
     let last_raise = LastRaise::read(&root, revision)?;
     if last_raise != LastRaise::default() {
         last_raise.write(&mut batch);
+        // A later bump counts from the newest row, which must not be below the raise.
+        put_row(&mut batch, &Revision::new(last_raise.revision, 0).encode(), Bytes::new(), to)?;
     }
     let tree = Tree::new(root);
     let live = live_versions(store, revision)?;
