@@ -1,11 +1,15 @@
 //! The ID of the client's cluster, and its change after a restore.
 //!
-//! A restore gives the members at the old addresses a new ID. So the client takes a new ID from an
-//! endpoint that has answered with the old ID. Any other endpoint may belong to a foreign cluster.
-//! A member that was wiped can also start an empty cluster at its old address, so the client first
-//! checks that its other endpoints have left the old cluster too.
+//! A restore gives the members at the old addresses a new ID. So the client takes a new ID only from
+//! an endpoint that has answered with the old ID. Any other endpoint may belong to a foreign cluster.
+//!
+//! A member that was wiped can also start an empty cluster at its old address. Therefore more
+//! endpoints must have the new ID than the old ID. If the revision has fallen, the new ID also needs a
+//! majority of all endpoints, and must not be the ID that the client has left last: a proxy can lead to
+//! both clusters in turn.
 
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use etch_api::Method;
@@ -22,8 +26,8 @@ use crate::net::balancer::Picked;
 
 /// The number of remembered endpoints at which the client forgets them, and begins again.
 const ENDPOINTS_MAX: usize = 1024;
-/// How long the other endpoints have to show that the old cluster still runs.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the other endpoints have to tell their cluster ID.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A period in which the cluster has one ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -42,8 +46,21 @@ struct State {
     id: u64,
     previous_id: u64,
     epoch: Epoch,
+    /// The highest revision of a response with `id`.
+    revision: AtomicI64,
     /// The addresses that have answered with `id`. They may have left the client's list meanwhile.
     answered: HashSet<String>,
+}
+
+/// A response with another ID than the client expects.
+#[derive(Clone, Copy)]
+struct Change {
+    expected: u64,
+    found: u64,
+    /// Whether the response has a lower revision than the client has seen.
+    has_fallen: bool,
+    /// Whether `found` is the ID that the client has left last.
+    is_return: bool,
 }
 
 impl State {
@@ -57,17 +74,27 @@ impl ClusterId {
         ClusterId { state: watch::Sender::default(), is_fixed }
     }
 
-    /// Returns the current ID if [`ClusterId::accept`] would replace it.
-    fn replaced_by(&self, found: u64, address: &str) -> Option<u64> {
+    /// Returns the change that a response from the endpoint `address` asks for, if that endpoint may
+    /// bring a new ID.
+    fn change(&self, header: &pb::ResponseHeader, address: &str) -> Option<Change> {
         let state = self.state.borrow();
-        (!self.is_fixed && found != 0 && found != state.id && state.answered.contains(address))
-            .then_some(state.id)
+        let found = header.cluster_id;
+        (!self.is_fixed && found != state.id && state.answered.contains(address)).then(|| Change {
+            expected: state.id,
+            found,
+            has_fallen: header.revision < state.revision.load(Ordering::Relaxed),
+            is_return: found == state.previous_id,
+        })
     }
 
-    /// Records the ID `found` from the endpoint `address`, which may begin a new epoch.
-    fn accept(&self, found: u64, address: &str) -> Result<()> {
-        let is_known = |state: &State| state.id == found && state.answered.contains(address);
-        if found == 0 || is_known(&self.state.borrow()) {
+    /// Records a response from the endpoint `address`, which may begin a new epoch.
+    fn accept(&self, header: &pb::ResponseHeader, address: &str) -> Result<()> {
+        let found = header.cluster_id;
+        if let state = self.state.borrow()
+            && state.id == found
+            && state.answered.contains(address)
+        {
+            state.revision.fetch_max(header.revision, Ordering::Relaxed);
             return Ok(());
         }
         let mut result = Ok(());
@@ -85,11 +112,13 @@ impl ClusterId {
                 );
                 state.previous_id = expected;
                 state.epoch.0 += 1;
+                state.revision = AtomicI64::new(0);
             }
             if is_new || state.answered.len() >= ENDPOINTS_MAX {
                 state.answered.clear();
             }
             state.id = found;
+            state.revision.fetch_max(header.revision, Ordering::Relaxed);
             state.answered.insert(address.to_owned());
             is_new
         });
@@ -128,36 +157,48 @@ impl Core {
         header: Option<&pb::ResponseHeader>,
         address: &str,
     ) -> Result<()> {
-        let found = header.map_or(0, |header| header.cluster_id);
-        if let Some(expected) = self.cluster.replaced_by(found, address)
-            && Box::pin(self.runs_elsewhere(expected, address)).await
+        let Some(header) = header.filter(|header| header.cluster_id != 0) else { return Ok(()) };
+        if let Some(change) = self.cluster.change(header, address)
+            && !Box::pin(self.is_confirmed(change, address)).await
         {
-            return Err(Error::ClusterMismatch { expected, found });
+            return Err(Error::ClusterMismatch { expected: change.expected, found: change.found });
         }
-        self.cluster.accept(found, address)
+        self.cluster.accept(header, address)
     }
 
-    /// Whether a connected endpoint other than `address` may still belong to the cluster `id`.
-    async fn runs_elsewhere(&self, id: u64, address: &str) -> bool {
+    /// Whether a stream that has met another cluster at `address` may continue at another endpoint.
+    pub fn has_cluster_elsewhere(&self, address: &str) -> bool {
+        let endpoints = self.balancer.endpoints();
+        let mut addresses = endpoints.iter().map(|endpoint| endpoint.address.text.as_str());
+        !self.cluster.is_fixed
+            && addresses.any(|other| other != address && self.cluster.has_answered(other))
+    }
+
+    /// Asks the connected endpoints other than `address` for their IDs, and decides on `change`.
+    async fn is_confirmed(&self, change: Change, address: &str) -> bool {
         let request = pb::MemberListRequest { linearizable: false };
         let request = Erased::new::<pb::MemberListResponse>(request);
         let (options, token) = (CallOptions::default(), self.tokens.current());
-        let is_witness = async |picked: Picked| {
+        let id_of = async |picked: Picked| {
             let asking =
                 self.attempt(&picked, &options, token.as_ref(), Method::MemberList, &request, None);
-            match timeout(WITNESS_TIMEOUT, asking).await {
-                Ok(Ok(list)) => list.header().is_some_and(|header| header.cluster_id == id),
+            match timeout(SURVEY_TIMEOUT, asking).await.ok()? {
+                Ok(list) => list.header().map(|header| header.cluster_id),
                 // The old cluster refuses a token that the new cluster has issued.
-                Ok(Err(Attempt::Refused(error))) => error.wants_token(),
-                Ok(Err(_)) | Err(_) => false,
+                Err(Attempt::Refused(error)) if error.wants_token() => Some(change.expected),
+                Err(_) => None,
             }
         };
-        let mut checks = Vec::new();
-        for endpoint in self.balancer.endpoints().iter().filter(|e| e.address.text != address) {
+        let endpoints = self.balancer.endpoints();
+        let mut asked = Vec::new();
+        for endpoint in endpoints.iter().filter(|endpoint| endpoint.address.text != address) {
             if let Some(sender) = endpoint.sender() {
-                checks.push(is_witness(Picked { endpoint: endpoint.clone(), sender }));
+                asked.push(id_of(Picked { endpoint: endpoint.clone(), sender }));
             }
         }
-        join_all(checks).await.contains(&true)
+        let ids = join_all(asked).await;
+        let count = |id| ids.iter().filter(|other| **other == Some(id)).count();
+        let (old, new) = (count(change.expected), count(change.found) + 1);
+        new > old && (!change.has_fallen || (2 * new > endpoints.len() && !change.is_return))
     }
 }

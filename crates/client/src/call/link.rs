@@ -124,11 +124,15 @@ impl<Q: Message + Send + 'static, A: Message + Default + Send + 'static> Link<Q,
     }
 
     /// Checks the header of the last message. Fails if the message is from another cluster than that
-    /// of the owner's epoch, even if the client takes the new ID.
+    /// of the owner's epoch, even if the client takes the new ID. The error is transient if another
+    /// endpoint may still lead to the owner's cluster.
     pub async fn check_cluster(&mut self, header: Option<&pb::ResponseHeader>) -> Result<()> {
-        if let State::Up(_, Responses { address, .. }) = &mut self.state {
-            let checked = self.core.check_cluster(header, address).await;
-            checked.inspect_err(|_| self.suspect_endpoint())?;
+        if let State::Up(_, Responses { address, .. }) = &mut self.state
+            && let Err(error) = self.core.check_cluster(header, address).await
+        {
+            let is_transient = self.core.has_cluster_elsewhere(address);
+            self.suspect_endpoint();
+            return Err(if is_transient { Error::Unknown(error.to_string()) } else { error });
         }
         self.core.cluster.check(self.options.epoch)
     }

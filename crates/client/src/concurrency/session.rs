@@ -4,7 +4,6 @@ use std::future::IntoFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -15,8 +14,7 @@ use crate::call::cluster_id::Epoch;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::kv::BoxFuture;
-use crate::lease::LeaseProbe;
-use crate::pb;
+use crate::lease::{LeaseProbe, expiry_timer};
 
 /// The default TTL of a session's lease, in seconds.
 const TTL: i64 = 60;
@@ -224,11 +222,8 @@ impl Session {
                 Ok(deadline) => deadline,
                 Err(why) => return why,
             };
-            // The caller's timer also works while the client's runtime is blocked. Outside of tokio
-            // there is no timer.
-            let expiry = crate::lease::until(Handle::try_current().is_ok().then_some(deadline));
             tokio::select! {
-                () = expiry => {}
+                () = expiry_timer(deadline) => {}
                 _ = is_keeping.changed() => return self.0.deadline().err().unwrap_or_else(|| self.0.stop(Error::Closed)),
             }
         }
@@ -259,10 +254,7 @@ impl Session {
         self.0.stop(Error::LeaseLost(self.lease()));
         // The task is canceled only when the runtime ends.
         let revoking = self.client().core.runtime.spawn(self.0.end_lease().in_current_span());
-        match revoking.await.unwrap_or(Err(Error::Closed)) {
-            Err(error) if error.is(crate::EtcdError::LeaseNotFound) => Ok(()),
-            other => other.map(|_| ()),
-        }
+        revoking.await.unwrap_or(Err(Error::Closed))
     }
 }
 
@@ -292,13 +284,25 @@ impl Inner {
         why
     }
 
-    fn end_lease(&self) -> impl Future<Output = Result<pb::LeaseRevokeResponse>> + Send + use<> {
+    fn end_lease(&self) -> impl Future<Output = Result<()>> + Send + use<> {
         // Use the TTL as the timeout of the revocation: after the TTL, the lease has expired
         // anyway.
         let limit = Duration::from_secs(self.ttl.unsigned_abs());
         let client = self.client.with_timeout(limit);
         let lease = self.lease;
-        async move { client.lease_revoke(lease).await }
+        async move {
+            match client.lease_revoke(lease).await {
+                // An error has no cluster ID, so it may come from a member that was wiped.
+                Err(error) if error.is(crate::EtcdError::LeaseNotFound) => {
+                    if client.lease_time_to_live(lease).await?.ttl < 0 {
+                        Ok(())
+                    } else {
+                        Err(error)
+                    }
+                }
+                other => other.map(drop),
+            }
+        }
     }
 }
 

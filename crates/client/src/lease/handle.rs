@@ -6,10 +6,10 @@ use std::task::{Context, Poll, ready};
 
 use etch_api::pb::etcdserverpb as pb;
 use futures_core::Stream;
-use tokio::runtime::Handle;
+use futures_timer::Delay;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 
 use super::stream::Command;
@@ -151,11 +151,17 @@ impl Stream for KeepAlive {
     }
 }
 
+/// Returns a timer for a lease's deadline. The timer runs on a thread of its own, because the client's
+/// runtime may be blocked, and the caller's executor may have no timers.
+pub(crate) fn expiry_timer(deadline: Instant) -> Delay {
+    Delay::new(deadline.saturating_duration_since(Instant::now()))
+}
+
 /// The receiving side of a lease's renewals.
 struct Renewals {
     status: WatchStream<LeaseStatus>,
-    /// Wakes the reader at the lease's deadline, even if the client's runtime is blocked.
-    expiry: Option<Pin<Box<Sleep>>>,
+    /// Wakes the reader at the lease's deadline.
+    expiry: Option<Delay>,
     /// Declared after `status`, because the task must find the channel closed.
     probe: LeaseProbe,
 }
@@ -182,12 +188,7 @@ impl Renewals {
                 Ok(deadline) => deadline,
                 Err(error) => return Poll::Ready(error),
             };
-            // Outside of tokio there is no timer.
-            if Handle::try_current().is_err() {
-                return Poll::Pending;
-            }
-            // A new timer belongs to the runtime that polls now.
-            ready!(self.expiry.insert(Box::pin(sleep_until(deadline))).as_mut().poll(cx));
+            ready!(Pin::new(self.expiry.insert(expiry_timer(deadline))).poll(cx));
         }
     }
 }

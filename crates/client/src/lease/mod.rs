@@ -18,7 +18,7 @@ use crate::client::Client;
 use crate::error::{Error, EtcdError, Result};
 use crate::kv::BoxFuture;
 pub use handle::KeepAlive;
-pub(crate) use handle::LeaseProbe;
+pub(crate) use handle::{LeaseProbe, expiry_timer};
 
 /// The calls of etcd's Lease service.
 pub trait Lease: Send + Sync + 'static {
@@ -195,7 +195,7 @@ impl Client {
 }
 
 /// Sleeps until `time`, or forever if `time` is `None`.
-pub(crate) async fn until(time: Option<Instant>) {
+async fn until(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,

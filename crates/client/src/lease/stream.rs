@@ -163,8 +163,10 @@ impl Task {
     }
 
     async fn answer(&mut self, response: pb::LeaseKeepAliveResponse) {
-        if let Err(error) = self.link.check_cluster(response.header.as_ref()).await {
-            return self.keeper.lose_all(&error);
+        match self.link.check_cluster(response.header.as_ref()).await {
+            Ok(()) => {}
+            Err(error) if error.is_transient() => return self.down(&error.to_string()),
+            Err(error) => return self.keeper.lose_all(&error),
         }
         self.link.on_accepted();
         self.silence.end();

@@ -254,7 +254,7 @@ impl Task {
 
     async fn response(&mut self, response: pb::WatchResponse) {
         if let Err(error) = self.link.check_cluster(response.header.as_ref()).await {
-            return self.end_all(&error);
+            return self.on_broken(error).await;
         }
         if response.created {
             return self.created(response).await;

@@ -7,7 +7,7 @@ use etch_client::naming::{Endpoint, Manager};
 use etch_client::{Client, Config, Error, HasHeader, Route};
 use futures_util::StreamExt;
 
-use crate::common::{Proxy, Server, client, each};
+use crate::common::{Mode, Proxy, Server, client, each, until};
 
 /// An endpoint that leads to one server, and later to another.
 struct Moving {
@@ -25,6 +25,19 @@ impl Moving {
     async fn move_to(&self, to: &Server) {
         *self.target.lock().unwrap() = to.address().to_owned();
         self.proxy.cut_once().await;
+    }
+
+    /// Refuses all connections until the next `move_to`.
+    async fn stop(&self) {
+        self.proxy.set(Mode::Cut);
+        until("connections are cut", || async { self.proxy.open() == 0 }).await;
+    }
+
+    /// Whether `client` refuses the cluster ID of this endpoint.
+    async fn is_refused_by(&self, client: &Client) -> bool {
+        let status = client.status(&self.proxy.endpoint).await;
+        assert!(matches!(status, Ok(_) | Err(Error::ClusterMismatch { .. })), "{status:?}");
+        status.is_err()
     }
 }
 
@@ -119,27 +132,95 @@ fn only_an_endpoint_that_has_answered_with_the_old_id_brings_a_new_id() {
     });
 }
 
+/// Starts three endpoints that lead to `cluster`, and a client that has used each of them.
+async fn with_three_members(cluster: &Server) -> ([Moving; 3], Client) {
+    let members =
+        [Moving::start(cluster).await, Moving::start(cluster).await, Moving::start(cluster).await];
+    let endpoints = members.iter().map(|member| &member.proxy.endpoint);
+    let client = Client::connect(Config::new(endpoints)).await.expect("a client");
+    client.put("a", "1").await.expect("put");
+    for member in &members {
+        assert!(!member.is_refused_by(&client).await);
+    }
+    (members, client)
+}
+
 #[test]
 fn a_wiped_member_does_not_take_the_client_from_its_cluster() {
     each(async |cluster| {
         let stray = Server::start(cluster.kind).await;
-        let members = [Moving::start(&cluster).await, Moving::start(&cluster).await];
-        let client = client(&members[0].proxy.endpoint).await;
-        client.put("a", "1").await.expect("put");
-        client.set_endpoints(members.iter().map(|member| &member.proxy.endpoint)).expect("two");
-        client.status(&members[1].proxy.endpoint).await.expect("connected");
-
+        let (members, client) = with_three_members(&cluster).await;
         members[0].move_to(&stray).await;
-        let is_refused = async || {
-            let status = client.status(&members[0].proxy.endpoint).await;
-            matches!(status, Err(Error::ClusterMismatch { .. }))
-        };
-        assert!(is_refused().await);
-        assert_eq!(client.get("a").await.expect("the cluster answers").count, 1);
+        assert!(members[0].is_refused_by(&client).await);
 
-        // After a restore, all members have the new ID.
+        for member in &members[1..] {
+            member.stop().await;
+        }
+        assert!(members[0].is_refused_by(&client).await, "the other members are only down");
+
+        // After a restore without a bump, most members have the new ID.
         members[1].move_to(&stray).await;
-        assert!(!is_refused().await);
+        assert!(!members[1].is_refused_by(&client).await);
+    });
+}
+
+#[test]
+fn one_member_with_a_raised_revision_brings_a_new_id_once_the_others_are_down() {
+    each(async |old| {
+        let new = Server::start(old.kind).await;
+        for _ in 0..3 {
+            new.client().await.put("a", "2").await.expect("put");
+        }
+        let (members, client) = with_three_members(&old).await;
+        members[0].move_to(&new).await;
+        assert!(members[0].is_refused_by(&client).await);
+        for member in &members[1..] {
+            member.stop().await;
+        }
+        assert!(!members[0].is_refused_by(&client).await);
+    });
+}
+
+#[test]
+fn streams_pass_over_a_wiped_member() {
+    each(async |cluster| {
+        let stray = Server::start(cluster.kind).await;
+        let (members, client) = with_three_members(&cluster).await;
+        let session = Session::new(&client).ttl(600).await.expect("a session");
+        let mut watch = client.watch("w").await.expect("a watch");
+        for member in &members {
+            member.stop().await;
+        }
+        members[0].move_to(&stray).await;
+        assert!(members[0].is_refused_by(&client).await);
+        // Each stream that the client opens there is answered by the wiped member.
+        let asked = members[0].proxy.asked();
+        let mut renewal = Box::pin(client.lease_keep_alive(session.lease()));
+        let retried = until("retries", || async { members[0].proxy.asked() > asked + 1000 });
+        tokio::select! {
+            ended = &mut renewal => panic!("the renewal has ended: {ended:?}"),
+            () = retried => {}
+        }
+
+        members[1].move_to(&cluster).await;
+        cluster.client().await.put("w", "1").await.expect("put");
+        watch.next().await.expect("an item").expect("an event");
+        drop(renewal.await.expect("renewed"));
+        assert!(!session.is_lost());
+    });
+}
+
+#[test]
+fn a_proxy_that_leads_to_two_clusters_changes_the_id_only_twice() {
+    each(async |cluster| {
+        let stray = Server::start(cluster.kind).await;
+        let proxy = Moving::start(&cluster).await;
+        let client = client(&proxy.proxy.endpoint).await;
+        client.put("a", "1").await.expect("put");
+        for (server, is_refused) in [(&stray, false), (&cluster, false), (&stray, true)] {
+            proxy.move_to(server).await;
+            assert_eq!(proxy.is_refused_by(&client).await, is_refused);
+        }
     });
 }
 

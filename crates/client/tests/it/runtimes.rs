@@ -66,7 +66,10 @@ fn a_keep_alive_reports_its_expiry_while_the_runtime_of_its_client_is_idle() {
         let lease = client.lease_grant(2).await.expect("grant").id;
         client.lease_keep_alive(lease).await.expect("renewed")
     });
-    assert_eq!(wait(&one_thread(), kept.lost()), Error::LeaseLost(kept.id()));
+    let without_timers = Builder::new_current_thread().build().expect("a runtime");
+    let (tell, told) = std::sync::mpsc::channel();
+    std::thread::spawn(move || tell.send(without_timers.block_on(kept.lost())));
+    assert!(matches!(told.recv_timeout(LIMIT), Ok(Error::LeaseLost(_))));
 }
 
 /// Readers in another runtime must not hang.
