@@ -153,7 +153,7 @@ func TestJoinRefusesBadAnswers(t *testing.T) {
 // leader has reached it.
 func TestJoinerRestartsWithoutItsFlags(t *testing.T) {
 	onBoth(t, func(t *testing.T, program string) {
-		for _, keepsList := range []bool{false, true} {
+		for _, keeps := range []string{"nothing", "list", "discovery"} {
 			first := startCluster(t, []string{"etch"})[0]
 			client := newClient(t, first)
 			putAll(t, client, "key=value")
@@ -185,17 +185,21 @@ func TestJoinerRestartsWithoutItsFlags(t *testing.T) {
 			fine(t, mock.Close())
 
 			if program == "etch" {
-				// The flags of the join remain in one round, and are dropped in the other.
-				if !keepsList {
+				// The flags of the join remain in one round, and are dropped in the others.
+				if keeps != "list" {
 					s.Own = own
 				}
 				s.Own = append(s.Own, "--force-new-cluster")
-				refuses(t, s, "has not received any data from cluster")
+				refuses(t, s, "has not received any data from its cluster")
 			}
 
 			s.Own = own
-			if keepsList {
+			switch keeps {
+			case "list":
 				s.Own = append(own, listed(first, s))
+			case "discovery":
+				// The joiner must not ask the service with which the cluster was created.
+				s.Own = append(own, "--discovery-token=used", "--discovery-endpoints="+first.peer())
 			}
 			s.Launch(t)
 			first.Start(t)

@@ -61,16 +61,23 @@ pub fn find_cluster(
     block_on(|| find(config, client, &SystemResolver, log))
 }
 
-/// Whether the flags may create a cluster in which this member has the ids `stored`. With DNS or a
-/// discovery service, only [`find_cluster`] can rule that out.
-pub fn may_create(config: &Config, stored: Identity) -> bool {
-    if !config.discovery.endpoints.is_empty() || !config.discovery.srv.is_empty() {
-        return true;
-    }
-    let Ok(initial) = InitialCluster::parse(&config.initial_cluster) else { return false };
-    founders(&initial, &config.initial_cluster_token)
-        .and_then(|founders| take_ours(founders, &config.name))
-        .is_ok_and(|(us, others)| founder_identity(&us, &others) == stored)
+/// Whether the flags create a cluster in which this member has the ids `stored`. It blocks while
+/// DNS is asked.
+///
+/// # Errors
+/// The SRV records of `--discovery-srv` cannot be read.
+pub fn may_create(config: &Config, stored: Identity, log: &Logger) -> anyhow::Result<bool> {
+    let initial = match block_on(|| initial_cluster(config, &SystemResolver, log)) {
+        Ok(initial) => initial,
+        Err(_) if config.discovery.srv.is_empty() => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    let ours = founders(&initial, token(config)).and_then(|all| take_ours(all, &config.name));
+    // A discovery service tells the other members only after a registration.
+    let knows_others = config.discovery.endpoints.is_empty();
+    Ok(ours.is_ok_and(|(us, others)| {
+        us.id == stored.member && (!knows_others || founder_identity(&us, &others) == stored)
+    }))
 }
 
 /// The ids of the member `us` in the cluster that it creates with the `others`.
@@ -109,12 +116,12 @@ fn block_on<T: Send, F: Future<Output = anyhow::Result<T>>>(
     })
 }
 
-async fn find(
+/// Returns the members that the flags or DNS list.
+async fn initial_cluster(
     config: &Config,
-    peers: &impl Peers,
     names: &impl NameResolver,
     log: &Logger,
-) -> anyhow::Result<Origin> {
+) -> anyhow::Result<InitialCluster> {
     let discovery = &config.discovery;
     let found = if !discovery.endpoints.is_empty() {
         // The discovery service lists the other members after this member has registered.
@@ -124,11 +131,26 @@ async fn find(
     } else {
         InitialCluster::parse(&config.initial_cluster).map_err(anyhow::Error::from)
     };
-    let initial = found.map_err(|why| anyhow!("error setting up initial cluster: {why}"))?;
+    found.map_err(|why| anyhow!("error setting up initial cluster: {why}"))
+}
+
+/// Returns the token from which the ids of a new cluster are derived.
+fn token(config: &Config) -> &str {
+    let discovery = &config.discovery;
+    if discovery.endpoints.is_empty() { &config.initial_cluster_token } else { &discovery.token }
+}
+
+async fn find(
+    config: &Config,
+    peers: &impl Peers,
+    names: &impl NameResolver,
+    log: &Logger,
+) -> anyhow::Result<Origin> {
+    let initial = initial_cluster(config, names, log).await?;
     initial.urls_of(&config.name)?;
     if config.initial_cluster_state == "existing" {
         initial.check_urls_differ("initial")?;
-        if !discovery.endpoints.is_empty() {
+        if !config.discovery.endpoints.is_empty() {
             bail!("discovery URL should not be set when joining existing initial cluster");
         }
         return running::join(config, &initial, peers, names, log).await;
@@ -165,7 +187,7 @@ async fn found_cluster(
 ) -> anyhow::Result<Origin> {
     let discovery = &config.discovery;
     let discovers = !discovery.endpoints.is_empty();
-    let token = if discovers { &discovery.token } else { &config.initial_cluster_token };
+    let token = token(config);
     let (us, others) = take_ours(founders(initial, token)?, &config.name)?;
     check_never_bootstrapped(config, initial, &us, &others, peers, log).await?;
     if !discovers {

@@ -33,8 +33,8 @@ pub struct Startup<'a> {
     dialer: Arc<MemberDialer>,
     /// Whether the data directory holds no member yet.
     is_new: bool,
-    /// The ids in a log without entries, if the flags ask for a new cluster.
-    blank_log: Option<Identity>,
+    /// Whether the log has no entries, although the flags ask for a new cluster.
+    has_blank_log: bool,
     /// The members of the cluster that this one joins. It must answer them before it knows them from the log.
     remotes: Vec<MemberRow>,
 }
@@ -53,7 +53,8 @@ impl<'a> Startup<'a> {
             blank_log = recovery.blank_log(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
             // A member that has joined may restart without the flags of the join. Its log has other
             // ids than the flags give, and replacing it would create a second cluster.
-            recovery.may_create = blank_log.is_some_and(|stored| join::may_create(config, stored));
+            recovery.may_create =
+                blank_log.map_or(Ok(false), |stored| join::may_create(config, stored, log))?;
         }
         let is_new = recovery.has_no_cluster(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
         etch_config::log_starting(config, log, !is_new);
@@ -68,7 +69,8 @@ impl<'a> Startup<'a> {
             check_not_marked(&recovery, disk.as_ref())?;
         }
         let dialer = peers::dialer(config, log)?;
-        Ok(Self { config, log, disk, recovery, dialer, is_new, blank_log, remotes: Vec::new() })
+        let has_blank_log = blank_log.is_some();
+        Ok(Self { config, log, disk, recovery, dialer, is_new, has_blank_log, remotes: Vec::new() })
     }
 
     /// Continues with `config`, which may differ only in the advertised client URLs.
@@ -93,7 +95,7 @@ impl<'a> Startup<'a> {
         let recovery = &self.recovery;
         let log = self.log;
         report::recovered(&recovered, log);
-        if self.blank_log.is_some() && !recovered.is_new && recovered.forced.is_none() {
+        if self.has_blank_log && !recovered.is_new {
             report::waits_to_join(&recovery.wal_dir, log);
         }
         let us = recovered.identity.member;
@@ -141,9 +143,6 @@ impl<'a> Startup<'a> {
         } else if self.is_new {
             self.find_cluster(check_alone)?;
         }
-        if self.recovery.force_new_cluster && !self.recovery.may_create {
-            check_has_entries(&self.recovery, self.disk.as_ref())?;
-        }
         let may_force = |identity: Identity, others: &[MemberRow]| {
             let client = Client::new(self.dialer.clone());
             join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
@@ -157,13 +156,10 @@ impl<'a> Startup<'a> {
     ) -> anyhow::Result<()> {
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {
-                let identity = join::founder_identity(&us, &others);
-                if self.blank_log.is_some_and(|stored| stored != identity) {
-                    // Discovery has found another cluster than the one that this member has joined.
-                    self.recovery.may_create = false;
-                } else if others.is_empty() {
-                    // Check before creating the data directory, which would prevent joining an
-                    // existing cluster that has this member.
+                // Check before creating the data directory, which would prevent joining an
+                // existing cluster that has this member.
+                if others.is_empty() {
+                    let identity = join::founder_identity(&us, &others);
                     check_alone(SoleFounder { identity, is_empty: true })?;
                 }
                 (self.recovery.new_member, self.recovery.others) = (us, others);
@@ -172,19 +168,6 @@ impl<'a> Startup<'a> {
         }
         Ok(())
     }
-}
-
-/// Refuses `--force-new-cluster` for a member that no leader has reached since it joined. The member would serve an
-/// empty store under the id of the real cluster.
-fn check_has_entries(recovery: &Recovery, disk: &dyn Disk) -> Result<(), StartError> {
-    let blank_log = recovery.blank_log(disk).map_err(|e| explain(e, recovery))?;
-    let Some(Identity { member, cluster }) = blank_log else { return Ok(()) };
-    Err(format!(
-        "--force-new-cluster is refused: member {member:x} has not received any data from cluster {cluster:x}. Use the \
-         flag on a member that has the data, or start without the flag to wait for the leader. To create an empty \
-         cluster, start on an empty data directory"
-    )
-    .into())
 }
 
 fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), StartError> {

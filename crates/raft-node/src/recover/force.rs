@@ -73,8 +73,15 @@ impl Recovery {
             return Err(RecoverError::Refused(format!(
                 "member {us:x} has not caught up with its own addition to the cluster; recover from another member"
             )));
+        } else if state.index() == 0 && entries.is_empty() {
+            // The member would serve an empty store under the id of the real cluster.
+            return Err(RecoverError::Refused(format!(
+                "--force-new-cluster is refused: member {us:x} has not received any data from its cluster. Use the flag \
+                 on a member that has the data, or start without the flag to wait for the leader. To create an empty \
+                 cluster, start on an empty data directory"
+            )));
         } else {
-            // A member that has joined and never received an entry is not in its own table yet.
+            // A member that has joined is not in its own table until it has caught up.
             Some(with_vote(Member { id: us, ..self.new_member.clone() }.to_json()))
         };
         let others = members.iter().filter(|id| *id != us);
