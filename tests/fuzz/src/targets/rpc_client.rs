@@ -163,7 +163,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let large = send(0, 0, 1, b"\0\0\x05\0\0");
     seed(&[&[UNARY, 0], &head, &small, &[FILL, 0, 1, 2], &ok(1)], &[Ok(32 << 10)]);
     seed(&[&[STREAM, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[Ok(320 << 10)]);
-    seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[Ok(320 << 10)]);
+    // The reader of a unary response is slow, so its window does not grow.
+    seed(&[&[UNARY, 0], &head, &large, &[FILL, 0, 1, 20], &ok(1)], &[lost]);
 
     // PING in two reads, RST_STREAM and GOAWAY.
     let mut ping = Vec::new();
