@@ -100,9 +100,8 @@ impl State {
     }
 
     fn data(&mut self, head: FrameHead, data: &[u8]) -> Received {
-        if self.receive_window.consume(head.len) {
-            self.refill_connection();
-        }
+        let more = self.receive_window.consume(head.len);
+        self.put_window_update(0, more);
         let Some(&slot) = self.by_id.get(&head.stream) else { return Ok(()) };
         let stream = self.stream(slot);
         if head.len > stream.receive_window {

@@ -13,8 +13,7 @@ use tokio::sync::Notify;
 
 use super::headers::{self, Common, Metadata, Responses};
 use super::window::{
-    CONNECTION_WINDOW_MIN, ConnectionWindow, EARLY_WINDOW_BYTES, LargeResponse, WINDOW_MIN,
-    stream_window,
+    ConnectionWindow, EARLY_WINDOW_BYTES, LargeResponse, WINDOW_MIN, stream_window,
 };
 use super::{Failed, RESETS_PER_PERIOD, RetireReason};
 use crate::clock::now;
@@ -189,7 +188,6 @@ impl State {
             settings.extend(value.to_be_bytes());
         }
         state.put(kind::SETTINGS, 0, 0, &settings);
-        state.put_window_update(0, CONNECTION_WINDOW_MIN - DEFAULT_WINDOW as usize);
         state
     }
 
@@ -221,15 +219,10 @@ impl State {
         self.wake();
     }
 
-    fn put_window_update(&mut self, id: u32, more: usize) {
+    pub(super) fn put_window_update(&mut self, id: u32, more: usize) {
         if more > 0 {
             self.put(kind::WINDOW_UPDATE, 0, id, &(more as u32).to_be_bytes());
         }
-    }
-
-    pub(super) fn refill_connection(&mut self) {
-        let more = self.receive_window.refill();
-        self.put_window_update(0, more);
     }
 
     fn wake(&mut self) {
@@ -263,7 +256,6 @@ impl State {
         let Some(stream) = self.slots[slot].take() else { return };
         if let Some(large) = &stream.large {
             self.early_window_bytes.fetch_sub(large.early, Relaxed);
-            self.receive_window.early -= large.early;
         }
         if !stream.is_queued {
             self.free.push(slot);
@@ -311,9 +303,7 @@ impl State {
             None => (stream_window(stream.taken), false),
             Some(large) => {
                 let early = large.early;
-                let window = large.window(received, self.early_window_bytes);
-                self.receive_window.early += large.early - early;
-                (window, large.early > early)
+                (large.window(received, self.early_window_bytes), large.early > early)
             }
         };
         // Refill only after a quarter of the window is used, to send few WINDOW_UPDATE frames.
@@ -330,9 +320,6 @@ impl State {
         stream.receive_window += more;
         let id = stream.id;
         self.put_window_update(id, more);
-        if has_grown {
-            self.refill_connection();
-        }
     }
 
     pub(super) fn end(&mut self, slot: usize, end: Result<(), Failed>) {

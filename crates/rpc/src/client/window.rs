@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use crate::clock::now;
+use crate::codec::frame::DEFAULT_WINDOW;
 
 /// The initial receive window of a stream, in bytes. The window grows with the number of bytes that
 /// the stream's reader has consumed.
@@ -32,57 +33,44 @@ const QUEUE_TIME: Duration = Duration::from_secs(1);
 /// How many bytes of a response must have arrived before their rate counts. Fewer bytes may be a
 /// burst that a rate limiter has let through.
 const SAMPLE_BYTES_MIN: usize = WINDOW_MIN - WINDOW_MIN / 8;
-/// The smallest window of a connection.
-pub(super) const CONNECTION_WINDOW_MIN: usize = 2 * WINDOW_MIN;
-/// A connection's window grows by the bytes that have arrived in one such period.
+/// The period in which a connection counts arriving bytes, to learn the rate of its link.
 const RATE_PERIOD: Duration = Duration::from_millis(500);
+/// The most bytes that arrive before a connection's window is refilled.
+const REFILL_BYTES_MAX: usize = 128 << 10;
 
-/// The window of a connection. It is refilled as bytes arrive, whether or not the calls consume them.
+/// The window of a connection: HTTP/2's initial window, plus the most bytes that have arrived in one
+/// `RATE_PERIOD`. It starts small, because the connections of all threads share one link. It is refilled
+/// as bytes arrive, whether or not the calls consume them.
 pub(super) struct ConnectionWindow {
-    /// The size of the window at the last refill.
     size: usize,
     /// The bytes that have arrived since the last refill.
     used: usize,
-    /// The sum of the early windows of the connection's streams.
-    pub(super) early: usize,
     period_start: Instant,
-    /// The bytes that have arrived in the previous and in the current `RATE_PERIOD`.
-    arrived: [usize; 2],
+    /// The bytes that have arrived since `period_start`.
+    arrived: usize,
 }
 
 impl ConnectionWindow {
-    /// Creates a window of `CONNECTION_WINDOW_MIN` bytes.
     pub(super) fn new() -> Self {
-        Self {
-            size: CONNECTION_WINDOW_MIN,
-            used: 0,
-            early: 0,
-            period_start: now(),
-            arrived: [0; 2],
-        }
+        Self { size: DEFAULT_WINDOW as usize, used: 0, period_start: now(), arrived: 0 }
     }
 
-    /// Counts bytes that have arrived. Returns whether a refill is due.
-    pub(super) fn consume(&mut self, len: usize) -> bool {
+    /// Counts bytes that have arrived. Returns the increment for a WINDOW_UPDATE frame, or 0.
+    pub(super) fn consume(&mut self, len: usize) -> usize {
         self.used += len;
-        self.used >= CONNECTION_WINDOW_MIN / 4
-    }
-
-    /// Adapts the window to the link's rate, and returns the increment for a WINDOW_UPDATE frame.
-    pub(super) fn refill(&mut self) -> usize {
+        if self.used < REFILL_BYTES_MAX.min(self.size / 4) {
+            return 0;
+        }
         let now = now();
-        let elapsed = now - self.period_start;
-        if elapsed >= RATE_PERIOD {
-            self.arrived = [if elapsed < 2 * RATE_PERIOD { self.arrived[1] } else { 0 }, 0];
-            self.period_start = now;
+        if now - self.period_start >= RATE_PERIOD {
+            (self.period_start, self.arrived) = (now, 0);
         }
         let used = std::mem::take(&mut self.used);
-        self.arrived[1] += used;
-        let carried = self.arrived[0].max(self.arrived[1]).min(EARLY_WINDOW_BYTES_MAX);
-        // A window that has been granted cannot be taken back.
-        let open = self.size.saturating_sub(used);
-        self.size = open.max(CONNECTION_WINDOW_MIN + carried.max(self.early));
-        self.size - open
+        self.arrived += used;
+        let wanted = DEFAULT_WINDOW as usize + self.arrived.min(EARLY_WINDOW_BYTES_MAX);
+        let growth = wanted.saturating_sub(self.size);
+        self.size += growth;
+        used + growth
     }
 }
 

@@ -4,11 +4,9 @@ use std::task::Waker;
 
 use bytes::BytesMut;
 
-use super::window::{
-    CONNECTION_WINDOW_MIN, EARLY_WINDOW_BYTES_MAX, STREAM_WINDOW_MAX, WINDOW_MAX, WINDOW_MIN,
-};
+use super::window::{EARLY_WINDOW_BYTES_MAX, STREAM_WINDOW_MAX, WINDOW_MAX, WINDOW_MIN};
 use super::*;
-use crate::codec::frame::{FrameHead, HEAD, MAX_FRAME, head, kind, number};
+use crate::codec::frame::{DEFAULT_WINDOW, FrameHead, HEAD, MAX_FRAME, head, kind, number};
 use crate::payload::{Kind, prefix};
 use crate::sniff::PREFACE;
 
@@ -33,8 +31,15 @@ impl Bench {
         Self {
             channel: Channel(Rc::new(RefCell::new(state))),
             streams: Vec::new(),
-            window: CONNECTION_WINDOW_MIN,
+            window: DEFAULT_WINDOW as usize,
         }
+    }
+
+    /// Returns a channel whose connection has already carried much data in a short time.
+    fn warm() -> Self {
+        let mut bench = Self::new();
+        bench.window += bench.channel.0.borrow_mut().receive_window.consume(EARLY_WINDOW_BYTES_MAX);
+        bench
     }
 
     /// Starts a call whose response has `count` messages of `len` bytes.
@@ -106,7 +111,7 @@ impl Bench {
 
 #[tokio::test(start_paused = true)]
 async fn a_list_of_up_to_4_mb_takes_two_round_trips() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::warm();
     // More lists than there are early windows, because each list must return its share.
     for len in [300_000, 1_000_000].into_iter().chain([4_000_000; 10]) {
         let list = bench.list(len);
@@ -115,8 +120,18 @@ async fn a_list_of_up_to_4_mb_takes_two_round_trips() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_gets_the_largest_window_in_each_round_trip() {
+async fn a_new_connection_needs_more_round_trips_only_for_its_first_list() {
     let mut bench = Bench::new();
+    let trips = [(); 2].map(|()| {
+        let list = bench.list(4_000_000);
+        bench.read(list)
+    });
+    assert!(trips[0] <= 7 && trips[1] == 2, "{trips:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_gets_the_largest_window_in_each_round_trip() {
+    let mut bench = Bench::warm();
     let mut left = 3 * WINDOW_MAX / (32 << 10);
     let call = bench.call(left, 32 << 10);
     call.expect_download();
@@ -135,7 +150,7 @@ async fn a_download_gets_the_largest_window_in_each_round_trip() {
 
 #[test]
 fn the_window_of_a_watch_stays_small() {
-    let mut bench = Bench::new();
+    let mut bench = Bench::warm();
     let call = bench.call(1000, 32 << 10);
     while !bench.streams[0].0.is_empty() {
         bench.round_trip();
@@ -147,7 +162,7 @@ fn the_window_of_a_watch_stays_small() {
 #[tokio::test(start_paused = true)]
 async fn unread_lists_cost_little_memory_and_block_no_other_list() {
     const LISTS: usize = 20;
-    let mut bench = Bench::new();
+    let mut bench = Bench::warm();
     let mut unread = vec![bench.list(2 * WINDOW_MAX)];
     (0..3).for_each(|_| bench.round_trip());
     assert_eq!(bench.unread_bytes(), WINDOW_MAX);
@@ -167,7 +182,7 @@ async fn lists_queue_at_most_a_second_of_data_on_a_narrow_link() {
     const LISTS: usize = 2;
     const STEP: Duration = Duration::from_millis(50);
     for (bytes_per_second, whole) in [(500_000, 0), (500_000, usize::MAX), (2_000_000, 0)] {
-        let mut bench = Bench::new();
+        let mut bench = Bench::warm();
         let [first, second] = [(); LISTS].map(|()| read_list(bench.call(1, 6_000_000), whole));
         let mut lists = pin!(async { tokio::join!(first, second) });
         let mut queued_max = 0;
@@ -186,9 +201,9 @@ async fn lists_queue_at_most_a_second_of_data_on_a_narrow_link() {
 #[tokio::test(start_paused = true)]
 async fn many_streams_share_a_window_that_follows_the_rate_of_the_link() {
     const STREAMS: usize = 20;
-    // The window queues less than 2 s of data on a narrow link, and does not slow a wide link.
+    // The window queues less than 1 s of data on a narrow link, and does not slow a wide link.
     for (bytes_per_second, windows) in
-        [(500_000, 0..1_000_000), (50_000_000, STREAMS * WINDOW_MIN..usize::MAX)]
+        [(500_000, 0..500_000), (50_000_000, STREAMS * WINDOW_MIN..usize::MAX)]
     {
         let mut bench = Bench::new();
         let calls = [(); STREAMS].map(|()| bench.call(32, 32 << 10));
