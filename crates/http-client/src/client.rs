@@ -96,8 +96,8 @@ impl Client {
         Client::new(Arc::clone(&self.dialer))
     }
 
-    /// Sends a request to the server that has these URLs, and returns the first response. After
-    /// the status 502, 503 or 504, which may come from a load balancer, the other URLs are tried first.
+    /// Sends a request to the server that has these URLs, and returns the first response. Most
+    /// error statuses may come from a load balancer, so the other URLs are tried before one is returned.
     /// The request's URI must be only a path. The server may get the request once for each URL. If
     /// all URLs fail, the error of a URL that has accepted a connection is preferred.
     pub async fn call(
@@ -106,7 +106,11 @@ impl Client {
         request: Request<Bytes>,
         limits: CallLimits,
     ) -> Result<Response<Bytes>, CallError> {
-        self.call_until(urls, request, limits, |status| !matches!(status.as_u16(), 502..=504)).await
+        let is_final = |status: StatusCode| {
+            status.is_success()
+                || [StatusCode::NOT_FOUND, StatusCode::PRECONDITION_FAILED].contains(&status)
+        };
+        self.call_until(urls, request, limits, is_final).await
     }
 
     /// Like [`Client::call`], but treats a response like an error unless `is_final` accepts its
@@ -161,11 +165,11 @@ impl Client {
         }
         let is_exclusive = request.extensions().get::<Exclusive>().is_some();
         let mut sent = FuturesUnordered::new();
-        let mut last = None;
+        let mut failure: Option<Result<_, _>> = None;
         let mut pause = None;
         loop {
             let may_send = !untried.is_empty() && (sent.is_empty() || !is_exclusive);
-            let is_answered = sent.is_empty() && matches!(last, Some(Ok(_)));
+            let is_answered = sent.is_empty() && matches!(failure, Some(Ok(_)));
             let next = async {
                 if let Some(pause) = pause {
                     sleep(pause).await;
@@ -182,7 +186,8 @@ impl Client {
                     if status.is_some_and(is_final) {
                         return answer;
                     }
-                    (last, pause) = (Some(answer), None);
+                    // The first response is from the URL that has worked last, if any has.
+                    (failure, pause) = (failure.filter(Result::is_ok).or(Some(answer)), None);
                 }
                 reserved = next, if may_send => match reserved {
                     Ok((at, reserved)) => {
@@ -193,7 +198,7 @@ impl Client {
                     }
                     Err(mut errors) => {
                         untried.clear();
-                        last = last.or(errors.pop().map(Err));
+                        failure = failure.or(errors.pop().map(Err));
                     }
                 },
                 // The response may be the server's own, so do not wait long for a dead URL.
@@ -201,7 +206,7 @@ impl Client {
                 else => break,
             }
         }
-        last.unwrap_or_else(|| Err(CallError::Url("there is no URL to ask".to_owned())))
+        failure.unwrap_or_else(|| Err(CallError::Url("there is no URL to ask".to_owned())))
     }
 
     /// Remembers that `url` is the URL to begin with among the `urls` of one server.

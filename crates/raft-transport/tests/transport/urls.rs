@@ -21,8 +21,8 @@ enum Path {
     Works(u64),
     /// All packets are dropped, also those of open connections.
     Dead,
-    /// A proxy that cannot reach the member.
-    BadGateway,
+    /// A proxy that cannot reach the member, and answers with this status.
+    Refuses(u16),
 }
 
 /// A member in memory with the URLs `http://member:1` and `http://member:2`.
@@ -49,7 +49,7 @@ impl Network {
         match path {
             Path::Works(ms) => sleep(Duration::from_millis(ms)).await,
             Path::Dead => std::future::pending().await,
-            Path::BadGateway => {}
+            Path::Refuses(_) => {}
         }
         path
     }
@@ -72,9 +72,9 @@ impl Dialer for Network {
             let mut lines = BufReader::new(far).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 if line.is_empty() {
-                    let is_proxy = network.round_trip(url).await == Path::BadGateway;
+                    let path = network.round_trip(url).await;
                     network.requests.lock().expect("not poisoned").push(url);
-                    let status = if is_proxy { 502 } else { 200 };
+                    let status = if let Path::Refuses(status) = path { status } else { 200 };
                     let answer = format!("HTTP/1.1 {status} \r\ncontent-length: 0\r\n\r\n");
                     let _ = lines.get_mut().write_all(answer.as_bytes()).await;
                 }
@@ -148,16 +148,16 @@ async fn the_timeout_covers_all_urls() {
 
 #[tokio::test(start_paused = true)]
 async fn a_url_whose_proxy_cannot_reach_the_member_is_passed_over() {
-    let (network, client) = Network::with([Path::BadGateway, Path::Works(10)]);
+    let (network, client) = Network::with([Path::Refuses(403), Path::Works(10)]);
     let status = async || {
         let answer = client.call(&urls(), Request::new(Bytes::new()), LIMITS).await;
         answer.expect("a response").status()
     };
     assert_eq!(status().await, StatusCode::OK);
-    network.set([Path::BadGateway; 2]);
+    network.set([Path::Refuses(500), Path::Refuses(502)]);
     assert_eq!(status().await, StatusCode::BAD_GATEWAY);
     assert_eq!(network.requests(), [0, 1, 1, 0]);
 
-    let (_, client) = Network::with([Path::BadGateway, Path::Dead]);
+    let (_, client) = Network::with([Path::Refuses(503), Path::Dead]);
     assert_eq!(call_ms(&client).await, 2000);
 }
