@@ -90,7 +90,7 @@ impl Core {
 
     /// Completes when another attempt is more likely to succeed than the attempt on `picked`: the
     /// endpoint has a new connection, or its member fails a linearizable read, which a login needs too.
-    /// Even the only endpoint may be a load balancer that sends the next attempt to another member.
+    /// The only endpoint is dialed again, because a load balancer may then choose another member.
     async fn until_doubtful(&self, picked: &Picked) {
         let request = pb::MemberListRequest { linearizable: true };
         let request = Erased::new::<pb::MemberListResponse>(request);
@@ -102,8 +102,12 @@ impl Core {
                 match timeout(CHECK_INTERVAL, check).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) if !error.is_transient() => {}
-                    _ => return picked.endpoint.suspect(),
+                    _ => break,
                 }
+            }
+            picked.endpoint.suspect();
+            if self.balancer.endpoints().len() == 1 {
+                picked.endpoint.redial().await;
             }
         };
         tokio::select! {

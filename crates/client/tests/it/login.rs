@@ -102,6 +102,19 @@ fn a_login_leaves_a_member_that_loses_its_leader_or_freezes() {
 }
 
 #[test]
+fn a_login_behind_a_balancer_leaves_a_member_that_is_cut_off() {
+    run(async {
+        let members =
+            [Member::start(Condition::CutOff).await, Member::start(Condition::Serving).await];
+        let [first, later] = members.each_ref().map(|it| it.mock.endpoint.replace("http://", ""));
+        let mut first = Some(first);
+        let balancer = Proxy::balancer(move || first.take().unwrap_or_else(|| later.clone())).await;
+        let config = Config::new([balancer.endpoint.as_str()]).user("ann", "secret");
+        Client::connect(config.dial_timeout(LIMIT)).await.expect("a login");
+    });
+}
+
+#[test]
 fn a_slow_login_on_a_healthy_member_is_not_repeated() {
     run(async {
         let ([first, other], login) = with_waiting_login().await;
