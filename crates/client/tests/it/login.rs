@@ -110,7 +110,10 @@ fn a_login_behind_a_balancer_leaves_a_member_that_is_cut_off() {
         let mut first = Some(first);
         let balancer = Proxy::balancer(move || first.take().unwrap_or_else(|| later.clone())).await;
         let config = Config::new([balancer.endpoint.as_str()]).user("ann", "secret");
-        Client::connect(config.dial_timeout(LIMIT)).await.expect("a login");
+        let login = tokio::spawn(Client::connect(config.dial_timeout(LIMIT)));
+        until("a second login", || async { members[0].logins() + members[1].logins() > 1 }).await;
+        assert_eq!(members[0].logins(), 1);
+        login.await.expect("the task").expect("a login");
     });
 }
 
