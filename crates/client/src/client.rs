@@ -31,10 +31,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// locks. A current-thread runtime runs only during `block_on`.
 ///
 /// A restore can give the cluster a new ID. The client takes the new ID from an endpoint that has
-/// answered with the old ID, once more endpoints have the new ID than the old ID. If the revision has
-/// fallen, the new ID needs a majority of all endpoints. Calls then continue, but all sessions, lease
-/// renewals and watches from before end with [`Error::ClusterMismatch`], because a restored lease may
-/// have lost its lock.
+/// answered with the old ID, once a majority of its endpoints has the new ID. Calls then continue, but
+/// all sessions, lease renewals and watches from before end with [`Error::ClusterMismatch`], because a
+/// restored lease may have lost its lock.
 ///
 /// ```
 /// use etch_client::Client;

@@ -3,13 +3,10 @@
 //! A restore gives the members at the old addresses a new ID. So the client takes a new ID only from
 //! an endpoint that has answered with the old ID. Any other endpoint may belong to a foreign cluster.
 //!
-//! A member that was wiped can also start an empty cluster at its old address. Therefore more
-//! endpoints must have the new ID than the old ID. If the revision has fallen, the new ID also needs a
-//! majority of all endpoints, and must not be the ID that the client has left last: a proxy can lead to
-//! both clusters in turn.
+//! A member that was wiped can also start an empty cluster at its old address, and its responses do
+//! not differ from those of a restored member. The new ID therefore needs a majority of the endpoints.
 
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use etch_api::Method;
@@ -19,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::erased::Erased;
-use super::unary::Attempt;
 use super::{CallOptions, Core};
 use crate::error::{Error, Result};
 use crate::net::balancer::Picked;
@@ -46,21 +42,8 @@ struct State {
     id: u64,
     previous_id: u64,
     epoch: Epoch,
-    /// The highest revision of a response with `id`.
-    revision: AtomicI64,
     /// The addresses that have answered with `id`. They may have left the client's list meanwhile.
     answered: HashSet<String>,
-}
-
-/// A response with another ID than the client expects.
-#[derive(Clone, Copy)]
-struct Change {
-    expected: u64,
-    found: u64,
-    /// Whether the response has a lower revision than the client has seen.
-    has_fallen: bool,
-    /// Whether `found` is the ID that the client has left last.
-    is_return: bool,
 }
 
 impl State {
@@ -74,27 +57,17 @@ impl ClusterId {
         ClusterId { state: watch::Sender::default(), is_fixed }
     }
 
-    /// Returns the change that a response from the endpoint `address` asks for, if that endpoint may
-    /// bring a new ID.
-    fn change(&self, header: &pb::ResponseHeader, address: &str) -> Option<Change> {
+    /// Returns the current ID if [`ClusterId::accept`] would replace it.
+    fn replaced_by(&self, found: u64, address: &str) -> Option<u64> {
         let state = self.state.borrow();
-        let found = header.cluster_id;
-        (!self.is_fixed && found != state.id && state.answered.contains(address)).then(|| Change {
-            expected: state.id,
-            found,
-            has_fallen: header.revision < state.revision.load(Ordering::Relaxed),
-            is_return: found == state.previous_id,
-        })
+        (!self.is_fixed && found != state.id && state.answered.contains(address))
+            .then_some(state.id)
     }
 
-    /// Records a response from the endpoint `address`, which may begin a new epoch.
-    fn accept(&self, header: &pb::ResponseHeader, address: &str) -> Result<()> {
-        let found = header.cluster_id;
-        if let state = self.state.borrow()
-            && state.id == found
-            && state.answered.contains(address)
-        {
-            state.revision.fetch_max(header.revision, Ordering::Relaxed);
+    /// Records the ID `found` from the endpoint `address`, which may begin a new epoch.
+    fn accept(&self, found: u64, address: &str) -> Result<()> {
+        let is_known = |state: &State| state.id == found && state.answered.contains(address);
+        if is_known(&self.state.borrow()) {
             return Ok(());
         }
         let mut result = Ok(());
@@ -112,13 +85,11 @@ impl ClusterId {
                 );
                 state.previous_id = expected;
                 state.epoch.0 += 1;
-                state.revision = AtomicI64::new(0);
             }
             if is_new || state.answered.len() >= ENDPOINTS_MAX {
                 state.answered.clear();
             }
             state.id = found;
-            state.revision.fetch_max(header.revision, Ordering::Relaxed);
             state.answered.insert(address.to_owned());
             is_new
         });
@@ -157,13 +128,13 @@ impl Core {
         header: Option<&pb::ResponseHeader>,
         address: &str,
     ) -> Result<()> {
-        let Some(header) = header.filter(|header| header.cluster_id != 0) else { return Ok(()) };
-        if let Some(change) = self.cluster.change(header, address)
-            && !Box::pin(self.is_confirmed(change, address)).await
+        let Some(found) = cluster_of(header) else { return Ok(()) };
+        if let Some(expected) = self.cluster.replaced_by(found, address)
+            && !Box::pin(self.has_majority(found, address)).await
         {
-            return Err(Error::ClusterMismatch { expected: change.expected, found: change.found });
+            return Err(Error::ClusterMismatch { expected, found });
         }
-        self.cluster.accept(header, address)
+        self.cluster.accept(found, address)
     }
 
     /// Whether a stream that has met another cluster at `address` may continue at another endpoint.
@@ -174,20 +145,15 @@ impl Core {
             && addresses.any(|other| other != address && self.cluster.has_answered(other))
     }
 
-    /// Asks the connected endpoints other than `address` for their IDs, and decides on `change`.
-    async fn is_confirmed(&self, change: Change, address: &str) -> bool {
+    /// Whether most endpoints belong to the cluster `id`, with which the endpoint `address` has answered.
+    async fn has_majority(&self, id: u64, address: &str) -> bool {
         let request = pb::MemberListRequest { linearizable: false };
         let request = Erased::new::<pb::MemberListResponse>(request);
         let (options, token) = (CallOptions::default(), self.tokens.current());
         let id_of = async |picked: Picked| {
             let asking =
                 self.attempt(&picked, &options, token.as_ref(), Method::MemberList, &request, None);
-            match timeout(SURVEY_TIMEOUT, asking).await.ok()? {
-                Ok(list) => list.header().map(|header| header.cluster_id),
-                // The old cluster refuses a token that the new cluster has issued.
-                Err(Attempt::Refused(error)) if error.wants_token() => Some(change.expected),
-                Err(_) => None,
-            }
+            cluster_of(timeout(SURVEY_TIMEOUT, asking).await.ok()?.ok()?.header())
         };
         let endpoints = self.balancer.endpoints();
         let mut asked = Vec::new();
@@ -196,9 +162,11 @@ impl Core {
                 asked.push(id_of(Picked { endpoint: endpoint.clone(), sender }));
             }
         }
-        let ids = join_all(asked).await;
-        let count = |id| ids.iter().filter(|other| **other == Some(id)).count();
-        let (old, new) = (count(change.expected), count(change.found) + 1);
-        new > old && (!change.has_fallen || (2 * new > endpoints.len() && !change.is_return))
+        let others = join_all(asked).await.into_iter().filter(|other| *other == Some(id)).count();
+        2 * (others + 1) > endpoints.len()
     }
+}
+
+fn cluster_of(header: Option<&pb::ResponseHeader>) -> Option<u64> {
+    header.map(|header| header.cluster_id).filter(|id| *id != 0)
 }

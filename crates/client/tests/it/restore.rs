@@ -158,26 +158,13 @@ fn a_wiped_member_does_not_take_the_client_from_its_cluster() {
         }
         assert!(members[0].is_refused_by(&client).await, "the other members are only down");
 
-        // After a restore without a bump, most members have the new ID.
-        members[1].move_to(&stray).await;
-        assert!(!members[1].is_refused_by(&client).await);
-    });
-}
-
-#[test]
-fn one_member_with_a_raised_revision_brings_a_new_id_once_the_others_are_down() {
-    each(async |old| {
-        let new = Server::start(old.kind).await;
-        for _ in 0..3 {
-            new.client().await.put("a", "2").await.expect("put");
+        // After a restore, most members have the new ID. The restore can also be undone.
+        for server in [&stray, &cluster] {
+            members[0].move_to(server).await;
+            members[1].move_to(server).await;
+            until("the ID is taken", || async { !members[1].is_refused_by(&client).await }).await;
+            assert!(!members[0].is_refused_by(&client).await);
         }
-        let (members, client) = with_three_members(&old).await;
-        members[0].move_to(&new).await;
-        assert!(members[0].is_refused_by(&client).await);
-        for member in &members[1..] {
-            member.stop().await;
-        }
-        assert!(!members[0].is_refused_by(&client).await);
     });
 }
 
@@ -207,20 +194,6 @@ fn streams_pass_over_a_wiped_member() {
         watch.next().await.expect("an item").expect("an event");
         drop(renewal.await.expect("renewed"));
         assert!(!session.is_lost());
-    });
-}
-
-#[test]
-fn a_proxy_that_leads_to_two_clusters_changes_the_id_only_twice() {
-    each(async |cluster| {
-        let stray = Server::start(cluster.kind).await;
-        let proxy = Moving::start(&cluster).await;
-        let client = client(&proxy.proxy.endpoint).await;
-        client.put("a", "1").await.expect("put");
-        for (server, is_refused) in [(&stray, false), (&cluster, false), (&stray, true)] {
-            proxy.move_to(server).await;
-            assert_eq!(proxy.is_refused_by(&client).await, is_refused);
-        }
     });
 }
 
