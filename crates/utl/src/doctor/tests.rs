@@ -369,8 +369,12 @@ fn without_an_exchange_in_one_step_the_user_has_the_last_word() {
     assert_eq!(text(dir.at("member/snap/db")), "old");
     let commands: Vec<&str> = why.lines().skip(1).collect();
     assert_eq!(commands.len(), 2, "{why}");
-    let done = std::process::Command::new("sh").args(["-ec", &commands.join("\n")]).status();
-    assert!(done.unwrap().success(), "{why}");
+    // Do not run a shell: until its `exec`, a child process holds the file locks of other tests.
+    for command in commands.iter().flat_map(|line| line.trim().split(" && ")) {
+        let parts: Vec<&str> = command.split('\'').collect();
+        let ["mv ", from, " ", to, ""] = parts[..] else { panic!("{why}") };
+        fs::rename(from, to).unwrap();
+    }
     assert_eq!(
         (text(dir.at("member/snap/db")), text(dir.at("log/0.wal"))),
         ("new".into(), "new".into())
