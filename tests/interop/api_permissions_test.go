@@ -417,7 +417,8 @@ func both(p *Pair, f func(*Side)) {
 
 func TestPermissionMatrix(t *testing.T) {
 	t.Parallel()
-	p := newPair(t, "--bcrypt-cost=4")
+	// On a busy machine, the last users' tokens are idle for longer than the default TTL of five minutes.
+	p := newPair(t, "--bcrypt-cost=4", "--auth-token-ttl=3600")
 	roots, tokens := map[*Side]string{}, map[*Side]map[string]string{}
 	var mu sync.Mutex
 	names := sortedKeys(kinds())
