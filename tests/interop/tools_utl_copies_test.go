@@ -111,7 +111,7 @@ func TestInspectNoticesAForcedCluster(t *testing.T) {
 	for _, s := range c.members[1:] {
 		s.Stop(t, syscall.SIGKILL)
 	}
-	hasParts(t, "recover", utl(asEtcdutl(t), ".", "recover", forced.Dir), "exit status 0")
+	hasParts(t, "recover", utl(asEtcdutl(t), ".", "recover", forced.Dir, "--raise-revision=false"), "exit status 0")
 	forced.Start(t)
 	client := newClient(t, forced)
 	var revision int64
@@ -208,6 +208,29 @@ func TestMembersOfDifferentRestoreTools(t *testing.T) {
 	}
 }
 
+// TestRecoverNamesTheFlagThatKeepsTheRevision: a directory is in the way of the database's copy.
+func TestRecoverNamesTheFlagThatKeepsTheRevision(t *testing.T) {
+	t.Parallel()
+	c, tool := runCluster(t, []string{"etch", "etch"}), asEtcdutl(t)
+	s := c.members[0]
+	seen := putValue(t, newClient(t, s), "key", "1")
+	for _, member := range c.members {
+		member.Stop(t, syscall.SIGTERM)
+	}
+	before, obstacle := utl(tool, ".", "inspect", s.Dir), filepath.Join(s.Dir, "member", "snap", "tmp.recovered")
+	fine(t, os.Mkdir(obstacle, 0o700))
+	hasParts(t, "recover", utl(tool, ".", "recover", s.Dir), "cannot raise", "--raise-revision=false", "exit status 1")
+	fine(t, os.Remove(obstacle))
+	if after := utl(tool, ".", "inspect", s.Dir); after != before {
+		t.Errorf("the failed recovery has changed the member from\n%s\nto\n%s", before, after)
+	}
+	hasParts(t, "recover", utl(tool, ".", "recover", s.Dir, "--raise-revision=false"), "Removed member", "exit status 0")
+	s.Start(t)
+	if revision := putValue(t, newClient(t, s), "key", "2"); revision != seen+1 {
+		t.Errorf("the revision after %d is %d", seen, revision)
+	}
+}
+
 func TestRecoverRaisesTheRevision(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etcd", "etch"})
@@ -229,7 +252,7 @@ func TestRecoverRaisesTheRevision(t *testing.T) {
 	} else {
 		t.Log("NOT CHECKED: the owner of new files, which needs root")
 	}
-	hasParts(t, "recover", utl(asEtcdutl(t), ".", "recover", s.Dir, "--raise-revision"),
+	hasParts(t, "recover", utl(asEtcdutl(t), ".", "recover", s.Dir),
 		fmt.Sprintf("Removed member %x", lost), "Raised the revision", "exit status 0")
 	eachFile(func(path string) {
 		if uid := ok[os.FileInfo](t)(os.Stat(path)).Sys().(*syscall.Stat_t).Uid; isRoot && uid != owner {

@@ -1,5 +1,5 @@
-//! `recover`: makes a stopped member the only member of its cluster after a loss of quorum. It does
-//! once what `--force-new-cluster` does at each start.
+//! `recover`: makes a stopped member the only member of its cluster after a loss of quorum. Unlike
+//! `--force-new-cluster`, it raises the revision by default.
 
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::fs::Open;
 use etch_disk::wal;
 use etch_gotext as go;
+use etch_raft_node::comparison::OUTVOTED_TEXT;
 use etch_raft_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
 
 use crate::inspect::Inspected;
@@ -18,6 +19,9 @@ const LONG: &str = "\
 Removes all other members from the cluster of a stopped member, which keeps its keys and all writes in its log. It then
 starts as a cluster of one, with its usual settings. Use this if half of the members or more are lost for good.
 
+The command raises the revision and compacts the history, because clients may have seen revisions that this member lacks.
+That needs undamaged data, and room for a copy of the database.
+
 It cannot be undone: copy the directory first. The other members are not asked. Stop them, and never start them with
 their old data again.
 ";
@@ -26,11 +30,14 @@ their old data again.
 pub fn command() -> Command {
     let short = "Makes a stopped member the only one of its cluster, after the quorum was lost";
     let wal_dir = "Path to the WAL directory (use <data-dir> if none given)";
-    let raise = "Raise the revision and compact the history, so that watching clients read everything again; needs room for a copy of the database";
+    let raise = "Raise the revision and compact the history, so that watching clients read everything again";
     Command::new("recover <data-dir>", short, run)
         .args(Args::Exactly(1))
-        .flags(vec![Flag::text("wal-dir", "", wal_dir), Flag::switch("raise-revision", raise)])
-        .example("  etchutl recover /var/lib/etcd --raise-revision")
+        .flags(vec![
+            Flag::text("wal-dir", "", wal_dir),
+            Flag::switch_with("raise-revision", true, raise),
+        ])
+        .example("  etchutl recover /var/lib/etcd")
         .long(LONG)
 }
 
@@ -50,6 +57,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(Failure::new(exit::ERROR, why));
     }
     let snap_dir = files::snap_dir(dir);
+    if files::is_outvoted(&snap_dir).map_err(failed)? {
+        return Err(failed(OUTVOTED_TEXT));
+    }
     let recovery = Recovery {
         may_create: false,
         // Keep as few applied entries in memory as possible.
@@ -57,7 +67,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         ..Recovery::new(&wal_dir, &snap_dir)
     };
     let result = match matches.is_on("raise-revision") {
-        true => recover_and_raise(dir, recovery, matches),
+        true => recover_and_raise(dir, recovery, matches).map_err(cannot_raise),
         false => force(recovery),
     };
     // A failed recovery may have left new files too.
@@ -109,6 +119,14 @@ fn recover_and_raise(
         removed: stored.members.into_values().collect(),
     };
     Ok((identity, forced, Some(revision.map_err(failed)?)))
+}
+
+fn cannot_raise(failure: Failure) -> Failure {
+    failed(format!(
+        "cannot raise the revision: {}. To recover without raising the revision, add --raise-revision=false, and \
+         afterwards restart all clients that watch or cache keys",
+        failure.text
+    ))
 }
 
 /// Changes the owner of root-owned files to the directory's owner. The server must be able to write
