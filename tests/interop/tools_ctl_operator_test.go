@@ -189,7 +189,7 @@ func (m ownLeader) Status(context.Context, *pb.StatusRequest) (*pb.StatusRespons
 	return &pb.StatusResponse{Header: &pb.ResponseHeader{ClusterId: 1, MemberId: m.id, RaftTerm: 5}, Leader: m.id}, nil
 }
 
-func TestHealthWarnsOfTwoLeaders(t *testing.T) {
+func TestHealthFailsForTwoLeaders(t *testing.T) {
 	t.Parallel()
 	member := func(id uint64) string {
 		return mockServer(t, func(s *grpc.Server) {
@@ -197,7 +197,7 @@ func TestHealthWarnsOfTwoLeaders(t *testing.T) {
 			pb.RegisterMaintenanceServer(s, ownLeader{id: id})
 		})
 	}
-	newOperator(t, member(1), member(2)).once("endpoint health", "their leaders in term 5 are 1 and 2\n"+succeeds)
+	newOperator(t, member(1), member(2)).once("endpoint health", lastLine("Error: .*their leaders in term 5 are 1 and 2", 1))
 }
 
 func TestCompactionNowAndTxnToTheEnd(t *testing.T) {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use etch_api::pb::etcdserverpb::{AlarmResponse, StatusResponse};
+use etch_api::pb::etcdserverpb::AlarmResponse;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Error, EtcdError};
 use etch_gotext as go;
@@ -26,7 +26,7 @@ pub fn command() -> Command {
             "Checks the healthiness of endpoints specified in `--endpoints` flag",
             health,
         )
-        .extension("With --wait, prints only the last result: when all are healthy, or waiting cannot help.")
+        .extension("Fails if the endpoints are in different clusters.\nWith --wait, prints only the last result: when all are healthy, or waiting cannot help.")
         .flags(wait::flags()),
         Command::new(
             "status",
@@ -86,30 +86,46 @@ fn try_all(parts: &Parts) -> Result<Vec<String>, Attempt> {
 /// The result of a health check.
 struct HealthCheck {
     health: Health,
-    /// The endpoint's status. Fetched only if there are several endpoints, to check that they
-    /// belong to one cluster.
-    status: Option<StatusResponse>,
+    /// What the endpoint says of its cluster. Fetched only if there are several endpoints.
+    view: Option<EndpointView>,
     /// The error of a login or call that failed.
     error: Option<Error>,
 }
 
 fn health(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
+    let refuses_split = matches.program.has_own_name();
     let mut last = None;
     let verdict = Wait::new(matches).retry(|| {
         last = None;
-        let endpoints = try_all(&parts)?;
-        let checks = endpoints.iter().map(|endpoint| check(&parts, endpoint, endpoints.len() > 1));
-        verdict(last.insert(parts.runtime.block_on(join_all(checks))))
+        let (checks, views) = last.insert(check_all(&parts, &try_all(&parts)?));
+        if refuses_split && let Some(split) = split::find(&parts, views) {
+            return Err(Attempt::new(Failure::new(exit::ERROR, split.text), split.may_be_election));
+        }
+        verdict(checks)
     });
-    let Some(last) = last else { return verdict };
-    let seen = |checked: &HealthCheck| {
-        EndpointView::new(&checked.health.endpoint, checked.status.as_ref()?)
-    };
-    let seen: Vec<EndpointView> = last.iter().filter_map(seen).collect();
-    parts.display.health(&last.into_iter().map(|checked| checked.health).collect::<Vec<_>>())?;
-    split::warn(&parts, &seen);
+    let Some((checks, views)) = last else { return verdict };
+    parts.display.health(&checks.into_iter().map(|checked| checked.health).collect::<Vec<_>>())?;
+    if !refuses_split {
+        split::warn(&parts, &views);
+    }
     verdict
+}
+
+/// Checks the endpoints at the same time. Also returns the views to compare.
+fn check_all(parts: &Parts, endpoints: &[String]) -> (Vec<HealthCheck>, Vec<EndpointView>) {
+    let mut asked: Vec<&String> = endpoints.iter().collect();
+    // With `--cluster`, the member list comes from only one of the given endpoints. The others may
+    // be in other clusters.
+    let matches = &parts.matches;
+    if matches.is_on("cluster") && matches.program.has_own_name() && parts.endpoints().len() > 1 {
+        asked.extend(parts.endpoints().iter().filter(|given| !endpoints.contains(given)));
+    }
+    let checks = asked.iter().map(|endpoint| check(parts, endpoint, asked.len() > 1));
+    let mut checks = parts.runtime.block_on(join_all(checks));
+    let views = checks.iter_mut().filter_map(|checked| checked.view.take()).collect();
+    checks.truncate(endpoints.len());
+    (checks, views)
 }
 
 fn verdict(all: &[HealthCheck]) -> Result<(), Attempt> {
@@ -133,10 +149,10 @@ fn verdict(all: &[HealthCheck]) -> Result<(), Attempt> {
 /// An endpoint is healthy if a linearizable read succeeds there and no alarm is raised. A denied permission counts as
 /// success, since it is checked after the leader was asked.
 async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> HealthCheck {
-    let result = |took, why: String, status, error| {
+    let result = |took, why: String, view, error| {
         let endpoint = endpoint.to_owned();
         let is_healthy = why.is_empty();
-        HealthCheck { health: Health { endpoint, is_healthy, took, error: why }, status, error }
+        HealthCheck { health: Health { endpoint, is_healthy, took, error: why }, view, error }
     };
     let client = match parts.client_of(endpoint).await {
         Ok(client) => client.with_timeout(parts.limit),
@@ -151,9 +167,14 @@ async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> HealthCheck 
         return result(took, text(&error), None, Some(error));
     }
     match client.alarm_list().await {
+        Ok(answer) if !is_compared => result(took, alarms(&answer), None, None),
         Ok(answer) => {
-            let status = if is_compared { client.status(endpoint).await.ok() } else { None };
-            result(took, alarms(&answer), status, None)
+            // Not every user may read the status.
+            let view = match client.status(endpoint).await {
+                Ok(status) => EndpointView::new(endpoint, &status),
+                Err(_) => answer.header.map(|header| EndpointView::of_header(endpoint, header)),
+            };
+            result(took, alarms(&answer), view, None)
         }
         Err(error) => result(took, "Unable to fetch the alarm list".to_owned(), None, Some(error)),
     }

@@ -1,4 +1,4 @@
-//! Warns if endpoints do not belong to one cluster, although each of them answers.
+//! Detects endpoints that do not belong to one cluster, although each of them answers.
 
 use etch_api::pb::etcdserverpb::{Member, ResponseHeader, StatusResponse};
 
@@ -17,10 +17,31 @@ impl EndpointView {
     pub fn new(endpoint: &str, status: &StatusResponse) -> Option<Self> {
         Some(Self { endpoint: endpoint.to_owned(), header: status.header?, leader: status.leader })
     }
+
+    /// Extracts the values from the header of any other response, which does not name the leader.
+    pub fn of_header(endpoint: &str, header: ResponseHeader) -> Self {
+        Self { endpoint: endpoint.to_owned(), header, leader: 0 }
+    }
 }
 
-/// Writes a warning to standard error for the first two endpoints that cannot be of one cluster.
+/// Two endpoints that cannot be of one cluster.
+pub struct Split {
+    /// The message, which names both endpoints and the evidence.
+    pub text: String,
+    /// Whether only the leaders differ. During an election, a member can report its new leader a
+    /// moment before its new term.
+    pub may_be_election: bool,
+}
+
+/// Writes a warning to standard error if two endpoints cannot be of one cluster.
 pub fn warn(parts: &Parts, seen: &[EndpointView]) {
+    if let Some(split) = find(parts, seen) {
+        eprintln!("Warning: {}", split.text);
+    }
+}
+
+/// Returns the first two endpoints that cannot be of one cluster.
+pub fn find(parts: &Parts, seen: &[EndpointView]) -> Option<Split> {
     // Equal member IDs can mean two URLs of one member, or two clusters that were restored with the
     // same flags. Compare each endpoint's own entry in its member list to tell the cases apart.
     let ask = |one: &EndpointView| {
@@ -32,13 +53,12 @@ pub fn warn(parts: &Parts, seen: &[EndpointView]) {
         seen.iter().map(|one| (one, ask(one))).collect();
     for (at, (a, a_row)) in seen.iter().enumerate() {
         for (b, b_row) in &seen[at + 1..] {
-            if let Some(why) = contradiction(a, b, a_row.as_ref().zip(b_row.as_ref())) {
-                let a = &a.endpoint;
-                let b = &b.endpoint;
-                return eprintln!("Warning: {a} and {b} are not one cluster: {why}");
+            if let Some(split) = contradiction(a, b, a_row.as_ref().zip(b_row.as_ref())) {
+                return Some(split);
             }
         }
     }
+    None
 }
 
 async fn own_row(parts: &Parts, seen: &EndpointView) -> Option<Member> {
@@ -51,22 +71,31 @@ fn contradiction(
     a: &EndpointView,
     b: &EndpointView,
     rows: Option<(&Member, &Member)>,
-) -> Option<String> {
+) -> Option<Split> {
     let ours = &a.header;
     let theirs = &b.header;
+    let split = |why: String, may_be_election| {
+        let text = format!("{} and {} are not one cluster: {why}", a.endpoint, b.endpoint);
+        Some(Split { text, may_be_election })
+    };
     if ours.cluster_id != theirs.cluster_id {
-        return Some(format!(
-            "their cluster IDs are {:x} and {:x}",
-            ours.cluster_id, theirs.cluster_id
-        ));
+        let why =
+            format!("their cluster IDs are {:x} and {:x}", ours.cluster_id, theirs.cluster_id);
+        return split(why, false);
     }
     if ours.member_id == theirs.member_id && rows.is_some_and(|(a, b)| a != b) {
-        return Some(format!("they are two servers with the member ID {:x}", ours.member_id));
+        return split(
+            format!("they are two servers with the member ID {:x}", ours.member_id),
+            false,
+        );
     }
     let both_have_one = a.leader != 0 && b.leader != 0;
-    (both_have_one && a.leader != b.leader && ours.raft_term == theirs.raft_term).then(|| {
-        format!("their leaders in term {} are {:x} and {:x}", ours.raft_term, a.leader, b.leader)
-    })
+    if both_have_one && a.leader != b.leader && ours.raft_term == theirs.raft_term {
+        let term = ours.raft_term;
+        let why = format!("their leaders in term {term} are {:x} and {:x}", a.leader, b.leader);
+        return split(why, true);
+    }
+    None
 }
 
 #[cfg(test)]
@@ -96,7 +125,7 @@ mod tests {
             );
         }
         let row = |name: &str| Member { id: 1, name: name.into(), ..Member::default() };
-        assert_eq!(contradiction(&first, &first, Some((&row("a"), &row("a")))), None);
+        assert!(contradiction(&first, &first, Some((&row("a"), &row("a")))).is_none());
         assert!(contradiction(&first, &first, Some((&row("a"), &row("b")))).is_some());
     }
 }
