@@ -62,7 +62,7 @@ pub struct Resolver {
     search: Vec<String>,
     /// A name with fewer dots than this is first tried with the search domains appended.
     ndots: usize,
-    /// How many rounds of queries to all name servers are made before a lookup fails.
+    /// How often a name server is asked for a name before it counts as failed for that name.
     attempts: u32,
     asks_for_ipv6: bool,
     uses_nss: bool,
@@ -105,7 +105,8 @@ impl Resolver {
             servers: addresses.into_iter().map(server).collect(),
             search,
             ndots: config.ndots.min(15) as usize,
-            attempts: config.attempts.max(1),
+            // With one attempt, one lost packet would lead to a host in the next search domain.
+            attempts: config.attempts.max(2),
             asks_for_ipv6: !config.no_aaaa,
             uses_nss: false,
         }
@@ -227,63 +228,85 @@ impl Resolver {
         names.iter().filter_map(|name| dns_name(name)).collect()
     }
 
-    /// Returns the records of the first candidate name that has any. Each name server goes through
-    /// all candidates independently, so that an unresponsive server delays the lookup only once and
-    /// not once per candidate.
+    /// Returns the records of the first candidate name that has any.
+    ///
+    /// The same host name in a later search domain may be another cluster. So, as in Go, a candidate
+    /// is skipped only if it does not exist, or if all attempts at all name servers have failed.
+    ///
+    /// Each name server goes through the candidates independently, so that an unresponsive server
+    /// delays the lookup only once and not once per candidate.
     async fn lookup(
         &self,
         name: &str,
-        candidates: &[Name],
-        kind: RecordType,
-    ) -> Result<Vec<RData>, Error> {
-        let mut last = Error::no_such_host().within(format_args!("lookup {name}"));
-        if candidates.is_empty() {
-            return Err(last);
-        }
-        for _ in 0..self.attempts {
-            let mut searches: Vec<BoxFuture<'_, _>> = Vec::new();
-            for server in &self.servers {
-                searches.push(Box::pin(async move {
-                    self.search(server, candidates, kind).await.map_err(|e| failed(name, server, e))
-                }));
-            }
-            // The race waits for earlier name servers, which may know private names that a public
-            // name server does not.
-            let is_unknown = |error: &Error| error.cause() == Cause::NoSuchHost;
-            let mut errors = match race(searches, is_unknown).await {
-                Ok(records) => return Ok(records),
-                Err(errors) => errors,
-            };
-            if let Some(at) = errors.iter().position(is_unknown) {
-                return Err(errors.swap_remove(at));
-            }
-            last = errors.swap_remove(0);
-        }
-        Err(last)
-    }
-
-    /// Queries one name server for each candidate name until one has records. The error is "no such
-    /// host" only if the server gave that answer for all candidates.
-    async fn search(
-        &self,
-        server: &NameServer,
-        candidates: &[Name],
+        mut candidates: &[Name],
         kind: RecordType,
     ) -> Result<Vec<RData>, Error> {
         let mut failure = None;
-        for name in candidates {
-            let found = if kind == RecordType::A && self.asks_for_ipv6 {
-                both_families(server, name).await
-            } else {
-                server.records(name, kind).await
-            };
-            match found {
+        while !candidates.is_empty() {
+            let mut searches: Vec<BoxFuture<'_, _>> = Vec::new();
+            for server in &self.servers {
+                searches.push(Box::pin(self.search(server, name, candidates, kind)));
+            }
+            // The race waits for earlier name servers, which may know private names that a public
+            // name server does not.
+            let mut stops = match race(searches, SearchStop::is_unknown).await {
                 Ok(records) => return Ok(records),
-                Err(error) if error.cause() == Cause::NoSuchHost => {}
-                Err(error) => failure = Some(error),
+                Err(stops) => stops,
+            };
+            if let Some(at) = stops.iter().position(SearchStop::is_unknown) {
+                return Err(failure.unwrap_or(stops.swap_remove(at).error));
+            }
+            let furthest = stops.iter().map(|stop| stop.absent).max().unwrap_or_default();
+            candidates = &candidates[furthest..];
+            // A name server that has stopped at an earlier candidate may still know this one.
+            if stops.iter().all(|stop| stop.absent == furthest) {
+                candidates = &candidates[1..];
+                failure = Some(stops.swap_remove(0).error);
             }
         }
-        Err(failure.unwrap_or_else(Error::no_such_host))
+        Err(failure.unwrap_or_else(|| Error::no_such_host().within(format_args!("lookup {name}"))))
+    }
+
+    /// Queries one name server for each candidate, until a candidate has records or all attempts for
+    /// it have failed.
+    async fn search(
+        &self,
+        server: &NameServer,
+        name: &str,
+        candidates: &[Name],
+        kind: RecordType,
+    ) -> Result<Vec<RData>, SearchStop> {
+        let stop = |absent, error| SearchStop { absent, error: failed(name, server, error) };
+        for (absent, candidate) in candidates.iter().enumerate() {
+            for attempt in 1..=self.attempts {
+                let found = if kind == RecordType::A && self.asks_for_ipv6 {
+                    both_families(server, candidate).await
+                } else {
+                    server.records(candidate, kind).await
+                };
+                match found {
+                    Ok(records) => return Ok(records),
+                    Err(error) if error.cause() == Cause::NoSuchHost => break,
+                    Err(error) if attempt == self.attempts => return Err(stop(absent, error)),
+                    Err(_) => {}
+                }
+            }
+        }
+        Err(stop(candidates.len(), Error::no_such_host()))
+    }
+}
+
+/// Where and why the search at one name server has ended without records.
+struct SearchStop {
+    /// The number of candidates, from the first, that the server has reported as absent.
+    absent: usize,
+    error: Error,
+}
+
+impl SearchStop {
+    /// Whether the server has reported all candidates as absent.
+    fn is_unknown(&self) -> bool {
+        self.error.cause() == Cause::NoSuchHost
     }
 }
 

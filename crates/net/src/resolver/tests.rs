@@ -20,7 +20,7 @@ fn records(name: &str) -> Vec<RData> {
         "m1.ns.svc.test" | "my_host.test" | "1234.svc.test" | "drops-ipv6.test" => {
             vec![ip("10.0.0.1")]
         }
-        "m1.ns" => vec![ip("10.0.0.2")],
+        "m1.ns" | "1234.production.test" => vec![ip("10.0.0.2")],
         "both.test" => vec![ip("10.0.0.3"), ip("fd00::3")],
         "large.test" => (0..200).map(|n| ip(&format!("10.0.1.{n}"))).collect(),
         "_etcd._tcp.store.svc.test" => {
@@ -88,6 +88,29 @@ async fn name_server() -> SocketAddr {
     address
 }
 
+/// Starts a name server for [`records`] whose first `count` queries for the A records of `name` fail.
+/// They get the error `code`, or no answer without a code.
+async fn failing(name: &'static str, mut count: usize, code: Option<ResponseCode>) -> SocketAddr {
+    let udp = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+    let address = udp.local_addr().expect("bound");
+    tokio::spawn(async move {
+        let mut query = [0; 512];
+        while let Ok((length, from)) = udp.recv_from(&mut query).await {
+            let mut answer = answer(&query[..length]).expect("an answer");
+            let asked = &answer.queries[0];
+            let is_hit = host_name(&asked.name).is_some_and(|asked| asked == name);
+            if is_hit && asked.query_type == RecordType::A && count > 0 {
+                count -= 1;
+                let Some(code) = code else { continue };
+                answer.metadata.response_code = code;
+                answer.answers.clear();
+            }
+            let _ = udp.send_to(&answer.to_vec().expect("encoded"), from).await;
+        }
+    });
+    address
+}
+
 fn resolver(config: &str, hosts: &str, servers: &[SocketAddr]) -> Resolver {
     let parsed =
         Resolver::parse(&format!("search svc.test\n{NO_TIMEOUT}{config}"), hosts.to_owned());
@@ -135,6 +158,28 @@ async fn names_are_completed_by_the_search_list_and_ndots() {
     assert_eq!(resolver.services("etcd", "store").await, Ok(vec![service]));
     assert_eq!(resolver.names([10, 0, 0, 1].into()).await, Ok(vec!["m1.test".to_owned()]));
     assert_eq!(resolver.addresses("large.test", 1).await.map(|all| all.len()), Ok(200));
+}
+
+#[tokio::test]
+async fn a_failed_query_does_not_lead_to_the_next_search_domain() {
+    const SEARCH: &str = "search other.test svc.test production.test\noptions attempts:1\n";
+    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+    let silent = socket.local_addr().expect("bound");
+    let fails = |count| failing("1234.svc.test", count, Some(ResponseCode::ServFail));
+    let fails_earlier = failing("1234.other.test", usize::MAX, Some(ResponseCode::ServFail));
+    for (servers, want) in [
+        (vec![fails(1).await], "10.0.0.1"),
+        (vec![silent, fails(1).await], "10.0.0.1"),
+        (vec![fails(usize::MAX).await, name_server().await], "10.0.0.1"),
+        (vec![fails(usize::MAX).await, fails_earlier.await], "10.0.0.1"),
+        // As in Go, a search domain that always fails does not hide the later domains.
+        (vec![fails(usize::MAX).await, fails(usize::MAX).await], "10.0.0.2"),
+    ] {
+        assert_eq!(found(&resolver(SEARCH, "", &servers), "1234").await, want, "{servers:?}");
+    }
+    let loses_one = failing("1234.svc.test", 1, None).await;
+    let resolver = resolver(&format!("{SEARCH}options timeout:1"), "", &[loses_one]);
+    assert_eq!(found(&resolver, "1234").await, "10.0.0.1");
 }
 
 #[tokio::test]
