@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{anyhow, bail};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
@@ -21,26 +21,39 @@ pub struct ChildError {
     pub code: u8,
 }
 
-/// Runs the command in `words` with extra environment variables and without standard input, and
-/// waits for it to exit.
+impl ChildError {
+    /// Creates the failure for a child that could not be started or waited for.
+    pub fn new(why: impl std::fmt::Display) -> Self {
+        Self { why: why.to_string(), code: exit::ERROR }
+    }
+}
+
+/// Starts the command in `words` with extra environment variables and without standard input.
+pub fn start(
+    words: &[String],
+    variables: Vec<(&'static str, OsString)>,
+) -> Result<Child, ChildError> {
+    let words: Vec<OsString> =
+        words.iter().map(|word| OsString::from_vec(words::bytes(word).into())).collect();
+    let name = &words[0];
+    let file = find(name, &var_os("PATH").unwrap_or_default()).map_err(ChildError::new)?;
+    let mut command = Command::new(&file);
+    command.arg0(name).args(&words[1..]).envs(variables).stdin(Stdio::null());
+    command.spawn().map_err(|e| ChildError::new(etch_gotext::io_error("fork/exec", &file, &e)))
+}
+
+/// Like [`start`], but waits for the command to exit.
 pub async fn run(
     words: &[String],
     variables: Vec<(&'static str, OsString)>,
 ) -> Result<(), ChildError> {
-    let words: Vec<OsString> =
-        words.iter().map(|word| OsString::from_vec(words::bytes(word).into())).collect();
-    let work = tokio::task::spawn_blocking(move || {
-        let name = &words[0];
-        let file = find(name, &var_os("PATH").unwrap_or_default()).map_err(not_run)?;
-        let mut command = Command::new(&file);
-        command.arg0(name).args(&words[1..]).envs(variables).stdin(Stdio::null());
-        let failed = |e| not_run(etch_gotext::io_error("fork/exec", &file, &e));
-        command.status().map_err(failed).and_then(judge)
-    });
-    work.await.unwrap_or_else(|e| Err(ChildError { why: e.to_string(), code: exit::ERROR }))
+    let mut child = start(words, variables)?;
+    let waited = tokio::task::spawn_blocking(move || child.wait()).await;
+    judge(waited.map_err(ChildError::new)?.map_err(ChildError::new)?)
 }
 
-fn judge(status: ExitStatus) -> Result<(), ChildError> {
+/// Converts a child's exit status to a result.
+pub fn judge(status: ExitStatus) -> Result<(), ChildError> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => {
@@ -51,12 +64,8 @@ fn judge(status: ExitStatus) -> Result<(), ChildError> {
             let dumped = if status.core_dumped() { " (core dumped)" } else { "" };
             Err(ChildError { why: format!("signal: {}{dumped}", signal(number)), code: u8::MAX })
         }
-        (None, None) => Err(ChildError { why: "it has not ended".into(), code: exit::ERROR }),
+        (None, None) => Err(ChildError::new("it has not ended")),
     }
-}
-
-fn not_run(why: impl std::fmt::Display) -> ChildError {
-    ChildError { why: why.to_string(), code: exit::ERROR }
 }
 
 /// Looks up an executable in `path`, as Go's `exec.LookPath` does. A match in a relative directory

@@ -1,5 +1,8 @@
 //! `lock`: holds a lock until a signal arrives, or while a child command runs.
 
+mod job;
+
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
@@ -8,15 +11,21 @@ use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::concurrency::{Guard, Mutex, Session};
 use etch_client::{Client, Error};
 
+use self::job::Job;
 use crate::connect::Ctl;
+use crate::exec::ChildError;
 use crate::fail::failed;
 use crate::signals::Signals;
-use crate::{bad_args, exec, exit, groups, log, words};
+use crate::{bad_args, exit, groups, log, words};
+
+const LOST: &str = "If the lock is lost, the command gets SIGTERM, and SIGKILL 5 s later. On Linux, so do its descendants.
+The exit status is then 1. Set --ttl above the longest outage that the command should survive.";
 
 /// Returns the definition of the `lock` command.
 pub fn command() -> Command {
     let usage = "lock <lockname> [exec-command arg1 arg2 ...]";
     Command::new(usage, "Acquires a named lock", run)
+        .extension(LOST)
         .group(groups::CONCURRENCY)
         .flags(vec![Flag::int("ttl", 10, "timeout for session")])
 }
@@ -90,7 +99,7 @@ async fn hold(
     command: &[String],
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    let mutex = Mutex::new(session, words::bytes(name));
+    let mutex = Mutex::exclusive(session, words::bytes(name));
     let guard = unless_told(signals, async { mutex.lock().await.map_err(lost) }).await?;
     if !command.is_empty() {
         return run_under(ctl, session, guard, command).await;
@@ -123,7 +132,7 @@ fn lost(error: Error) -> Failure {
     }
 }
 
-/// Runs a command while the lock is held.
+/// Runs a command, and stops it if the lock is lost.
 async fn run_under(
     ctl: &Ctl,
     session: &Session,
@@ -133,8 +142,43 @@ async fn run_under(
     let key = OsString::from_vec(guard.key().to_vec());
     let revision = guard.header().revision.to_string();
     let variables = vec![("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.into())];
-    let ended = exec::run(command, variables).await;
+    let failure = |ended: ChildError| Failure::new(ended.code, ended.why);
+    let mut job = Job::start(command, variables).map_err(failure)?;
+    let ended = tokio::select! {
+        // After a pause of this process, the command may have run to its end without the lock.
+        biased;
+        _ = session.lost() => return Err(stop(&job, "session expired").await),
+        ended = job.wait() => ended,
+        () = deleted(&ctl.client, &guard) => return Err(stop(&job, "its key was deleted").await),
+    };
     let unlocked = release(ctl, session, guard).await;
-    ended.map_err(|ended| Failure::new(ended.code, ended.why))?;
+    ended.map_err(failure)?;
     unlocked
+}
+
+/// Resolves when the lock's key is gone. The session notices a revoked lease only at its next
+/// renewal, and a deleted key not at all.
+async fn deleted(client: &Client, guard: &Guard) {
+    let mut updates = client.follow_prefix(guard.key());
+    let mut keys = BTreeMap::new();
+    while let Some(update) = updates.next().await {
+        // The stream tries again after an error, and the lease's deadline holds meanwhile.
+        let Ok(update) = update else { continue };
+        update.apply_to(&mut keys);
+        if !keys.contains_key(guard.key()) {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
+/// Stops the command of a lock that is lost for the reason `why`, and returns the failure.
+async fn stop(job: &Job, why: &str) -> Failure {
+    let left: Vec<String> =
+        job.stop().await.iter().map(|pid| pid.as_raw_nonzero().to_string()).collect();
+    let outcome = match left.is_empty() {
+        true => "the command was stopped".to_owned(),
+        false => format!("these processes could not be stopped: {}", left.join(", ")),
+    };
+    Failure::new(exit::ERROR, format!("the lock was lost ({why}); {outcome}"))
 }
