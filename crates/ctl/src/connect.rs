@@ -20,7 +20,10 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
 /// How long to wait for a connection after a login has timed out, to find the reason.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The single-threaded tokio runtime on which a command runs.
+/// The tokio runtime of a command.
+///
+/// The command runs on the calling thread, and may block on its output or on a disk. Spawned tasks
+/// run on one worker thread and must not block, because they keep the connections and leases alive.
 pub struct Runtime(Option<tokio::runtime::Runtime>);
 
 impl Runtime {
@@ -146,7 +149,8 @@ impl Parts {
         let mut matches = matches.clone();
         env::apply(&mut matches)?;
         crate::certs_dir::apply(&mut matches)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|e| Failure::new(exit::ERROR, e.to_string()))?;
         let runtime = Runtime(Some(runtime));
         let endpoints = runtime.block_on(endpoints(&matches))?;

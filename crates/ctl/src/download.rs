@@ -81,7 +81,7 @@ impl PartialFile {
     }
 
     /// Writes a snapshot into the file, verifies its checksum, and returns its size. Blocking
-    /// writes are fine, because the thread has no other work.
+    /// writes are fine, because the connection runs on another thread.
     pub async fn fill(
         &mut self,
         mut from: Snapshot,

@@ -3,7 +3,10 @@
 
 use std::collections::HashSet;
 use std::fmt::{self, Write as _};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, Mutex, PoisonError, mpsc};
+use std::thread;
+use std::time::Duration;
 
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
@@ -13,6 +16,10 @@ use tracing::{Event, Metadata, Subscriber};
 const LIBRARY: &str = "etch_client";
 /// The `tracing` target of the client library's connection events.
 const CONNECTIONS: &str = "etch_client::net::endpoint";
+/// How long the thread that reports an event waits until the line is written.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The number of lines that may wait for standard error. Further lines are dropped.
+const LINES_MAX: usize = 4096;
 
 /// Starts printing all events of the client library.
 pub fn everything() {
@@ -24,6 +31,33 @@ pub fn everything() {
 pub fn connections(command: &'static str) {
     let notes = Notes { of: Some(command), lost: Mutex::default() };
     let _ = tracing::subscriber::set_global_default(notes);
+}
+
+/// Writes a line to standard error from a separate thread. Events come from the tasks that keep the
+/// connections alive, which must go on if nothing reads the output.
+fn write_line(line: String) {
+    /// A line, and a sender that is dropped when the line is written.
+    type Entry = (String, mpsc::Sender<()>);
+    static UNWRITTEN: AtomicUsize = AtomicUsize::new(0);
+    static QUEUE: LazyLock<mpsc::SyncSender<Entry>> = LazyLock::new(|| {
+        let (queue, lines) = mpsc::sync_channel::<Entry>(LINES_MAX);
+        // Without the thread, the lines are dropped.
+        let _ = thread::Builder::new().name("trace".into()).spawn(move || {
+            for (line, _written) in lines {
+                eprintln!("{line}");
+                UNWRITTEN.fetch_sub(1, Ordering::Relaxed);
+            }
+        });
+        queue
+    });
+    let (written, wait) = mpsc::channel();
+    let is_keeping_up = UNWRITTEN.fetch_add(1, Ordering::Relaxed) == 0;
+    if QUEUE.try_send((line, written)).is_err() {
+        UNWRITTEN.fetch_sub(1, Ordering::Relaxed);
+    } else if is_keeping_up {
+        // Waiting keeps the line in order with the command's own output, and before its exit.
+        let _ = wait.recv_timeout(WRITE_TIMEOUT);
+    }
 }
 
 struct Notes {
@@ -67,7 +101,7 @@ impl Subscriber for Notes {
             }
         };
         if let Some(line) = line {
-            eprintln!("{line}");
+            write_line(line);
         }
     }
 
