@@ -6,6 +6,7 @@ use etch_client::{Client, Error, EtcdError, Get, RangeStream, SortOrder, SortTar
 use crate::connect::Ctl;
 use crate::display::{Display, Format, decoded, print};
 use crate::fail::failed;
+use crate::read_ahead::ReadAhead;
 use crate::{bad_args, bad_feature, groups, words};
 
 /// Returns the definition of the `get` command.
@@ -98,8 +99,7 @@ fn stream(client: &Client, request: pb::RangeRequest) -> RangeStream {
     client.kv().range_stream(client.options().clone(), request)
 }
 
-/// Streams and prints a range, holding only one chunk in memory. `--command-timeout` applies to
-/// each chunk.
+/// Streams and prints a range. `--command-timeout` applies to each chunk.
 async fn print_long(ctl: &Ctl, mut request: pb::RangeRequest) -> Result<(), Failure> {
     let mut out = Vec::new();
     // All formats except simple begin with the header, but a stream sends the header last. So fetch
@@ -116,12 +116,12 @@ async fn print_long(ctl: &Ctl, mut request: pb::RangeRequest) -> Result<(), Fail
         }
         ctl.display.get_head(answer.header.as_ref(), &mut out);
     }
-    let mut stream = stream(&ctl.client, request.clone());
+    let mut stream = ReadAhead::new(stream(&ctl.client, request.clone()));
     let mut next = in_time(ctl, stream.next()).await?;
     if matches!(&next, Some(Err(why)) if why.is(EtcdError::NotSupportedForLearner)) {
         // A learner serves serializable reads but not `RangeStream`, so read in pages instead.
         let options = ctl.client.options().clone();
-        stream = RangeStream::by_pages(ctl.client.kv(), options, request);
+        stream = ReadAhead::new(RangeStream::by_pages(ctl.client.kv(), options, request));
         next = in_time(ctl, stream.next()).await?;
     }
     let mut end = (false, 0);

@@ -47,6 +47,7 @@ mod options;
 mod password;
 mod program;
 mod put;
+mod read_ahead;
 mod role;
 mod signals;
 mod snapshot;

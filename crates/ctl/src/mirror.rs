@@ -7,13 +7,14 @@ use bytes::Bytes;
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::mirror::Syncer;
-use etch_client::{Client, EventType, Op, Tls, WatchResponse, delete, put, txn};
+use etch_client::{Client, EventType, GetResponse, Op, Tls, WatchResponse, delete, put, txn};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::connect::{self, Ctl, Files, Login};
 use crate::display::print;
 use crate::fail::{failed, not_connected};
-use crate::{bad_args, groups, trace, words};
+use crate::read_ahead::ReadAhead;
+use crate::{bad_args, exit, groups, trace, words};
 
 /// How often the number of mirrored keys is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -96,7 +97,10 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let told = async {
             loop {
                 tokio::time::sleep(REPORT_INTERVAL).await;
-                print(format!("{}\n", done.load(Ordering::Relaxed)).as_bytes())?;
+                let line = format!("{}\n", done.load(Ordering::Relaxed));
+                // The mirror goes on if nothing reads the output.
+                let printed = tokio::task::spawn_blocking(move || print(line.as_bytes())).await;
+                printed.map_err(|e| Failure::new(exit::ERROR, e))??;
             }
         };
         tokio::select! {
@@ -166,12 +170,17 @@ impl Mirror<'_> {
         let mut bar = Progress::counting("mirroring", "keys", None);
         let mut syncer = Syncer::new(source, &self.renaming.from);
         // With `--rev`, skip the initial copy and mirror only the changes from that revision on.
-        if from > 1 {
+        let base = if from > 1 {
             syncer = syncer.rev(from - 1);
+            None
         } else {
-            self.base(&mut syncer, &mut bar).await?;
+            Some(ReadAhead::new(syncer.base().await.map_err(failed)?))
+        };
+        // Watch during the initial copy, because the source may compact its history meanwhile.
+        let mut updates = ReadAhead::new(syncer.updates().await.map_err(failed)?);
+        if let Some(pieces) = base {
+            self.base(pieces, &mut bar).await?;
         }
-        let mut updates = syncer.updates().await.map_err(failed)?;
         while let Some(update) = updates.next().await {
             let update = update.map_err(failed)?;
             let count = update.events.len() as u64;
@@ -187,8 +196,11 @@ impl Mirror<'_> {
     }
 
     /// Makes the initial copy of all keys at one revision.
-    async fn base(&self, syncer: &mut Syncer, bar: &mut Progress) -> Result<(), Failure> {
-        let mut pieces = syncer.base().await.map_err(failed)?;
+    async fn base(
+        &self,
+        mut pieces: ReadAhead<GetResponse>,
+        bar: &mut Progress,
+    ) -> Result<(), Failure> {
         while let Some(piece) = pieces.next().await {
             let kvs = piece.map_err(failed)?.kvs;
             let puts = kvs.into_iter().map(|kv| async move {

@@ -5,12 +5,14 @@ use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Code, Error, Watch, WatchStream, pb};
 use etch_gotext as go;
 use tokio::sync::mpsc;
+use tokio::task::{LocalSet, spawn_local};
 
 use crate::connect::Ctl;
 use crate::display::watch::{WatchOutput, kind};
 use crate::display::{Display, decoded, print};
 use crate::fail::{failed, text};
 use crate::line::{self, invalid};
+use crate::read_ahead::ReadAhead;
 use crate::{bad_args, exec, exit, groups, trace, words};
 
 /// The environment variable for the key to watch.
@@ -45,7 +47,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let given = EnvRange::from_env()?;
     if matches.is_on("interactive") {
         let ctl = lasting(matches)?;
-        return ctl.run(interactive(&ctl, &given));
+        // The watches print, so they must not run on the runtime's worker thread.
+        return ctl.run(LocalSet::new().run_until(interactive(&ctl, &given)));
     }
     let asked = WatchCommand::new(matches, &given).map_err(bad_args)?;
     let ctl = lasting(matches)?;
@@ -168,11 +171,12 @@ async fn follow(
     display: Display,
     exec: &[String],
 ) -> Result<(), Failure> {
-    let mut watch = match watch {
+    let watch = match watch {
         Ok(watch) => watch,
         Err(error) => return over(&display, &refused(&error), WatchOutput::default()),
     };
     let created = *watch.created();
+    let mut watch = ReadAhead::new(watch);
     while let Some(message) = watch.next().await {
         let message = match message {
             Ok(message) => message,
@@ -300,7 +304,7 @@ async fn obey(
             let watch = asked.spec.watch(&ctl.client);
             let display = ctl.display;
             let tell = tell.clone();
-            tokio::spawn(async move {
+            spawn_local(async move {
                 if let Err(failure) = follow(watch.await, display, &asked.exec).await {
                     // The receiver is gone if the command has ended.
                     let _ = tell.send(failure);
