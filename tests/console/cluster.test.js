@@ -209,6 +209,29 @@ test('a deleted key shows its last value, and a user who may write puts it back'
   await done();
 });
 
+test('a deleted key is put back with its lease, and not after that lease has ended', async () => {
+  const lease = first.ctl(ROOT, 'lease', 'grant', '3600').split(' ')[1];
+  first.ctl(ROOT, 'put', 'shop/leader', 'a', '--lease', lease);
+  first.ctl(ROOT, 'del', 'shop/leader');
+  const { page, done } = await open('#/key/shop/leader');
+  await logIn(page, 'ann', 'a');
+  const putBack = async () => {
+    await page.getByText('There is no such key').waitFor();
+    await page.getByRole('button', { name: 'Put back' }).click();
+    await page.getByRole('dialog').getByRole('button', { name: 'Put back' }).click();
+  };
+  await putBack();
+  await page.getByRole('button', { name: 'Edit' }).waitFor();
+  assert.match(first.ctl(ROOT, 'lease', 'timetolive', '--keys', lease), /shop\/leader/);
+
+  await page.getByRole('button', { name: 'View' }).nth(1).waitFor();
+  first.ctl(ROOT, 'lease', 'revoke', lease);
+  await putBack();
+  await page.getByText('its lease has ended').waitFor();
+  assert.equal(first.ctl(ROOT, 'get', 'shop/leader'), '');
+  await done();
+});
+
 test('all is well only while the member answers', async (t) => {
   const alone = await Server.start();
   t.after(() => alone.stop());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etch_cli::columns::{columns, shorten, visible};
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
-use etch_client::{Client, Compare, Error, KeyValue, Watch, put};
+use etch_client::{Client, Compare, Error, EtcdError, KeyValue, Watch, put};
 use etch_values::{Decoded, View};
 
 use crate::connect::Ctl;
@@ -33,7 +33,7 @@ pub fn command() -> Command {
             Flag::int("limit", 20, "Maximum number of versions in the list (0 is no limit)"),
             Flag::int("rev", 0, "Print the value of this revision"),
             Flag::int("diff", 0, "Print the changes from this revision to --rev, or else to the present"),
-            Flag::int("put-back", 0, "Write the value of this revision again; a key that exists keeps its lease"),
+            Flag::int("put-back", 0, "Write the value of this revision again. A key that exists keeps its lease, and a deleted key needs its old lease"),
             Flag::switch("show-secrets", "Print the data of Kubernetes' Secrets"),
             Flag::switch("show-managed-fields", "Print the managedFields of Kubernetes' objects"),
             Flag::switch("raw", "With --rev, print the stored bytes, also of an object of Kubernetes"),
@@ -343,14 +343,22 @@ fn list(format: Format, versions: &[KeyValue], limit: usize, view: View) -> Resu
     print_list(format, versions, limit, &["REVISION", "VERSION", "SIZE", "VALUE"], row)
 }
 
+/// Writes the version `old` again. A key that exists keeps its lease. A deleted key gets the lease of
+/// that version, because a lock or a registration without its lease would stay for ever.
 fn write(ctl: &Ctl, old: &KeyValue, present: Option<&KeyValue>) -> Result<(), Failure> {
-    let (seen, lease) = present.map_or((0, 0), |kv| (kv.mod_revision, kv.lease));
+    let (seen, lease) = present.map_or((0, old.lease), |kv| (kv.mod_revision, kv.lease));
     let guard = Compare::mod_revision(old.key.clone()).equal(seen);
     let op = put(old.key.clone(), old.value.clone()).lease(lease);
-    match ctl.ask(async |client| client.txn().when(guard).then(op).await)?.succeeded {
-        true => print_line("OK"),
-        false => {
+    match ctl.try_ask(async |client| client.txn().when(guard).then(op).await) {
+        Ok(answer) if answer.succeeded => print_line("OK"),
+        Ok(_) => {
             Err(Failure::new(exit::ERROR, "the key has changed meanwhile, and was left alone"))
         }
+        Err(error) if error.is(EtcdError::LeaseNotFound) => {
+            let why = format!("the key was not put back, because its lease {lease:016x} has ended");
+            let advice = "to create a key that never expires, use `put`";
+            Err(Failure::new(exit::ERROR, why).because(advice))
+        }
+        Err(error) => Err(failed(error)),
     }
 }

@@ -7,13 +7,14 @@ import { bytes } from './format.js';
 import { Previews } from './previews.js';
 import { difference, valueCard } from './value.js';
 
+/** @typedef {import('./watch.js').KeyValue} KeyValue */
 /** @typedef {{ revision: number, version: number | null, size: number | null }} Version `null` for a deletion */
 
 /**
  * The history of one key.
  * @param {Uint8Array} key
  * @param {AbortSignal} signal
- * @param {((value: string) => Promise<void>) | null} putBack for a user who may write the key
+ * @param {((old: KeyValue) => Promise<void>) | null} putBack for a user who may write the key
  */
 export function keyHistory(key, signal, putBack) {
   const list = h('div', { class: 'rows changes' });
@@ -28,7 +29,7 @@ export function keyHistory(key, signal, putBack) {
   const fail = /** @param {unknown} error */ (error) => signal.aborted || replace(detail, problem(error));
 
   /**
-   * Its value in base64; none for a deletion.
+   * Reads the key as it was at a revision. Returns nothing for a deletion.
    * @param {number} revision
    */
   const read = async (revision) => {
@@ -39,27 +40,30 @@ export function keyHistory(key, signal, putBack) {
     }
     // The oldest version may have been written before the compact revision.
     const request = { key: toBase64(key), revision: Math.max(revision, page.compactRevision), serializable: true };
-    const kv = (await call('kv/range', request, signal)).kvs?.[0];
+    return (await call('kv/range', request, signal)).kvs?.[0];
+  };
+  const readValue = /** @param {number} revision */ async (revision) => {
+    const kv = await read(revision);
     return kv && (kv.value ?? '');
   };
   const showValue = /** @param {number} revision */ async (revision) => {
-    const value = await read(revision);
+    const kv = await read(revision);
     const write = async () => {
       if (await confirm(`Put back the value of revision ${revision}?`, show(key), 'Put back')) {
-        await putBack?.(value).then(() => replace(detail), fail);
+        await putBack?.(kv).then(() => replace(detail), fail);
       }
     };
     replace(
       detail,
       h('h3', {}, `The value of revision ${revision}`),
-      valueCard(key, fromBase64(value), { form: '', reveal: false }),
+      valueCard(key, fromBase64(kv?.value), { form: '', reveal: false }),
       putBack && h('button', { type: 'button', onclick: write }, 'Put back'),
     );
   };
   const showDifference = /** @param {Event} event */ (event) => {
     event.preventDefault();
     const [a, b] = [Number(from.value), Number(to.value)];
-    Promise.all([read(a), read(b)]).then(([before, value]) => {
+    Promise.all([readValue(a), readValue(b)]).then(([before, value]) => {
       replace(detail, h('h3', {}, `From revision ${a} to ${b}`), difference(key, before, value));
     }, fail);
   };

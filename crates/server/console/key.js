@@ -29,9 +29,7 @@ export async function key(view, signal, { argument: name, session, kept }) {
   const body = h('div', {});
   /** @type {KeyValue | undefined} */
   let present;
-  const putBack = /** @param {string} value */ (value) =>
-    change(name, present, { request_put: { key: toBase64(name), value, ...(present && { ignore_lease: true }) } });
-  const past = keyHistory(name, signal, isWriter ? putBack : null);
+  const past = keyHistory(name, signal, isWriter ? (old) => putBack(name, present, old) : null);
   view.append(
     h(
       'nav',
@@ -152,6 +150,25 @@ async function change(name, seen, operation) {
       ? 'It was changed meanwhile. Look at it again before you change it.'
       : 'There is such a key already.';
     throw new Refused(409, 0, why);
+  }
+}
+
+/**
+ * Writes an earlier version again. A key that exists keeps its lease. A deleted key gets the lease of that version,
+ * because a lock or a registration without its lease would stay for ever.
+ * @param {Uint8Array} name
+ * @param {KeyValue | undefined} present
+ * @param {KeyValue} old
+ */
+async function putBack(name, present, old) {
+  const lease = present ? { ignore_lease: true } : { lease: old.lease };
+  try {
+    await change(name, present, { request_put: { key: toBase64(name), value: old.value, ...lease } });
+  } catch (error) {
+    if (error instanceof Refused && error.message === 'requested lease not found') {
+      throw new Refused(error.status, 0, 'The key was not put back, because its lease has ended.');
+    }
+    throw error;
   }
 }
 
