@@ -55,7 +55,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_feature("--leases must be skip or permanent"));
     }
     let file = open(path).map_err(|why| Failure::new(exit::ERROR, format!("{path}: {why}")))?;
-    let (total, leased) =
+    let Summary { total, leased, revision } =
         check(&file).map_err(|why| invalid(format!("{path}: {why}; nothing was written")))?;
     if leased > 0 && leases.is_empty() {
         return Err(bad_args(format!(
@@ -69,7 +69,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     }
     let is_dry = matches.is_on("dry-run");
     let overwrites = matches.is_on("overwrite");
-    let mut import = Import { ctl, is_dry, overwrites, counts: [0; 4], expiring: 0 };
+    let mut import =
+        Import { ctl, is_dry, overwrites, counts: [0; 4], expiring: 0, revision: None };
     let result = import.write_file(&file, total, leases == "skip");
     let [created, replaced, equal, left] = import.counts;
     let title = match (&result, is_dry) {
@@ -81,6 +82,15 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     print_line(&format!(
         "{title}: {created} created, {replaced} replaced, {equal} equal, {left} left alone."
     ))?;
+    if let (Some(target), Some(exported)) = (import.revision, revision)
+        && target < exported
+    {
+        eprintln!(
+            "Warning: the cluster's revision before the import, {target}, is below the export's revision, {exported}. An import \
+             cannot raise the revision. Restart the clients that cache or watch these keys, such as Kubernetes API \
+             servers, or they miss changes without an error."
+        );
+    }
     result?;
     if leased > 0 {
         let effect = if leases == "skip" {
@@ -138,18 +148,31 @@ fn copy_to_temporary_file(mut pipe: impl io::Read) -> io::Result<File> {
     }
 }
 
-fn read(mut file: &File, mut each: impl FnMut(Record) -> anyhow::Result<()>) -> anyhow::Result<()> {
+fn read(
+    mut file: &File,
+    mut each: impl FnMut(Record) -> anyhow::Result<()>,
+) -> anyhow::Result<Option<i64>> {
     file.rewind()?;
     export::read(file, &mut each)
 }
 
-/// Validates the whole file. Returns the number of keys, and the number of keys that had a lease.
-fn check(file: &File) -> anyhow::Result<(u64, u64)> {
+/// What a valid file contains.
+struct Summary {
+    /// The number of keys.
+    total: u64,
+    /// The number of keys that had a lease.
+    leased: u64,
+    /// The revision of the export, if the file names it.
+    revision: Option<i64>,
+}
+
+/// Validates the whole file.
+fn check(file: &File) -> anyhow::Result<Summary> {
     let mut progress = Progress::counting("checking", "keys", None).or_lines();
     // Detect duplicate keys by their hashes, so that memory use does not depend on the key length.
     let mut seen = BTreeSet::new();
     let mut leased = 0;
-    read(file, |record| {
+    let revision = read(file, |record| {
         progress.add(1);
         leased += u64::from(record.has_lease);
         match seen.insert(digest(&SHA256, &record.key).as_ref().first_chunk::<16>().copied()) {
@@ -157,7 +180,7 @@ fn check(file: &File) -> anyhow::Result<(u64, u64)> {
             false => Err(anyhow!("the key {} is repeated", visible(&record.key))),
         }
     })?;
-    Ok((seen.len() as u64, leased))
+    Ok(Summary { total: seen.len() as u64, leased, revision })
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -177,6 +200,8 @@ struct Import {
     /// The number of keys that have no lease in the file, but keep their existing lease in the
     /// cluster.
     expiring: u64,
+    /// The cluster's revision before the first write. `None` until the first batch is read.
+    revision: Option<i64>,
 }
 
 impl Import {
@@ -243,11 +268,9 @@ impl Import {
     /// having written nothing, if a key changed between the read and the write.
     fn attempt(&mut self, batch: &[Record]) -> Result<Option<Vec<Outcome>>, Error> {
         let reads = batch.iter().map(|record| get(record.key.clone()));
-        let mut found = self
-            .ctl
-            .try_ask(async |client| client.txn().then_all(reads).await)?
-            .responses
-            .into_iter();
+        let answer = self.ctl.try_ask(async |client| client.txn().then_all(reads).await)?;
+        self.revision = self.revision.or(answer.header.map(|header| header.revision));
+        let mut found = answer.responses.into_iter();
         let mut outcomes = Vec::new();
         let mut guards = Vec::new();
         let mut puts = Vec::new();

@@ -17,7 +17,7 @@ const EXPECTED: &str = "the output of `etchctl export` or of `etcdctl get -w jso
 type Fields = Map<String, Value>;
 
 /// Reads an export file, and calls `each` for every key. The file is known to be complete only
-/// after this function has returned `Ok`.
+/// after this function has returned `Ok`. Returns the revision of the export, if the file names it.
 ///
 /// # Errors
 ///
@@ -25,17 +25,19 @@ type Fields = Map<String, Value>;
 pub fn read(
     file: impl Read,
     each: &mut dyn FnMut(Record) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<i64>> {
     let text = unicode::as_utf8(file)?;
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
-    let mut reader = Reader { each, place: Place::Start, count: 0, has_values: false };
+    let mut reader =
+        Reader { each, place: Place::Start, count: 0, has_values: false, revision: None };
     while reader.place != Place::End {
         (&mut reader).deserialize(&mut json).map_err(|error| anyhow!(describe(&error)))?;
     }
     json.end().map_err(|error| match error.is_io() {
         true => anyhow!(describe(&error)),
         false => anyhow!("line {}: text follows the end; import one file at a time", error.line()),
-    })
+    })?;
+    Ok(reader.revision)
 }
 
 fn describe(error: &serde_json::Error) -> String {
@@ -75,12 +77,14 @@ struct Reader<'e> {
     place: Place,
     count: u64,
     has_values: bool,
+    revision: Option<i64>,
 }
 
 impl Reader<'_> {
     fn object(&mut self, fields: &Fields) -> anyhow::Result<()> {
         self.place = match self.place {
             Place::Start if fields.get("format").is_some_and(|format| format == FORMAT) => {
+                self.revision = fields.get("revision").and_then(Value::as_i64);
                 check_version(fields).map(|()| Place::Export)
             }
             Place::Start if !fields.contains_key("header") => {
@@ -91,7 +95,10 @@ impl Reader<'_> {
             }
             Place::Export => self.add(exported_key(fields)?).map(|()| Place::Export),
             Place::Kvs => self.add(response_key(fields)?).map(|()| Place::Kvs),
-            _ => self.check_response(fields).map(|()| Place::End),
+            _ => {
+                self.revision = fields.get("header").and_then(|header| header["revision"].as_i64());
+                self.check_response(fields).map(|()| Place::End)
+            }
         }?;
         Ok(())
     }

@@ -34,6 +34,17 @@ fn encodings_and_line_ends_do_not_change_the_keys() {
 }
 
 #[test]
+fn the_revision_comes_from_the_header() {
+    let revision = |file: &str| read(file.as_bytes(), &mut |_| Ok(())).expect("valid");
+    assert_eq!(revision(&sample()), Some(5));
+    assert_eq!(
+        revision(r#"{"header":{"revision":7},"kvs":[{"key":"YQ==","value":"Yg=="}]}"#),
+        Some(7)
+    );
+    assert_eq!(revision(r#"{"format":"etch-export","version":1} {"count":0}"#), None);
+}
+
+#[test]
 fn a_file_that_is_cut_anywhere_is_truncated() {
     for file in
         [sample().trim_end(), r#"{"header":{},"kvs":[{"key":"YQ==","value":"Yg=="}],"count":1}"#]
