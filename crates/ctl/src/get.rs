@@ -7,7 +7,7 @@ use crate::connect::Ctl;
 use crate::display::{Display, Format, decoded, print};
 use crate::fail::failed;
 use crate::read_ahead::ReadAhead;
-use crate::{bad_args, bad_feature, groups, words};
+use crate::{bad_args, bad_feature, groups, surplus, words};
 
 /// Returns the definition of the `get` command.
 pub fn command() -> Command {
@@ -187,6 +187,7 @@ pub fn request(matches: &Matches) -> Result<Get, Failure> {
     let serializable = is_serializable(matches.text("consistency"))?;
     let end = matches.args.get(1);
     check_range(prefix, from_key, end.is_some())?;
+    surplus::check_keys(matches, &matches.args)?;
     let (target, order) = sort(matches)?;
     let mut get = etch_client::get(words::bytes(key)).limit(matches.number("limit"));
     if let Some(end) = end {

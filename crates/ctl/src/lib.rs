@@ -52,6 +52,7 @@ mod role;
 mod signals;
 mod snapshot;
 mod split;
+mod surplus;
 mod terminal;
 mod top;
 mod trace;

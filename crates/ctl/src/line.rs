@@ -21,7 +21,10 @@ pub fn next(input: &mut impl BufRead) -> Result<Option<Vec<u8>>, Failure> {
 }
 
 /// Splits a line into words. A word may be in single quotes, or in double quotes with Go's escapes.
-pub fn split(line: &[u8]) -> Result<Vec<String>, Failure> {
+///
+/// A quote that is not closed is an error if `is_strict`. Otherwise it is skipped, as in etcdctl.
+pub fn split(line: &[u8], is_strict: bool) -> Result<Vec<String>, Failure> {
+    let unclosed = || invalid("a quote is not closed");
     let mut split = Vec::new();
     let mut at = 0;
     while at < line.len() {
@@ -33,6 +36,7 @@ pub fn split(line: &[u8]) -> Result<Vec<String>, Failure> {
                     split.push(words::from_bytes(&word));
                     at += end;
                 }
+                None if is_strict => return Err(unclosed()),
                 None => at += 1,
             },
             b'\'' => match rest[1..].iter().position(|b| *b == b'\'') {
@@ -40,6 +44,7 @@ pub fn split(line: &[u8]) -> Result<Vec<String>, Failure> {
                     split.push(words::from_bytes(&rest[1..=length]));
                     at += length + 2;
                 }
+                None if is_strict => return Err(unclosed()),
                 None => at += 1,
             },
             b if is_space(b) => at += 1,
@@ -132,7 +137,7 @@ mod tests {
 
     #[test]
     fn words_may_stand_in_quotes() {
-        let split = |line: &[u8]| split(line).map(|words| words.join("|"));
+        let split = |line: &[u8]| split(line, false).map(|words| words.join("|"));
         assert_eq!(split(b"put a 'b  c' \"d\\x41\\n\\u00e9\""), Ok("put|a|b  c|dA\n\u{e9}".into()));
         assert_eq!(split(b"put a\"b c\" "), Ok("put|a\"b|c\"".into()));
         assert_eq!(split(b"put '' \"\""), Ok("put||".into()));

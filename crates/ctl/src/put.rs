@@ -8,7 +8,7 @@ use etch_client::Put;
 use etch_gotext as go;
 
 use crate::connect::Ctl;
-use crate::{bad_args, groups, words};
+use crate::{bad_args, groups, surplus, words};
 
 const LONG: &str = "
 Puts the given key into the store.
@@ -73,9 +73,11 @@ pub fn request(
         [key] => (key, elsewhere().ok_or_else(|| bad_args(USAGE))?),
         [key, value] => (key, words::bytes(value)),
         [key, value, ..] => {
-            let shown = go::quote(words::bytes(key));
-            let what = format!("the words after the first word of the value of {shown}");
-            warn_of_ignored(matches, &what, "Put quotes around a value that has spaces.");
+            let why = format!(
+                "too many arguments: put quotes around the value of {} if it has spaces",
+                go::quote(words::bytes(key))
+            );
+            surplus::refuse(matches, bad_args(why))?;
             (key, words::bytes(value))
         }
     };
@@ -94,13 +96,6 @@ pub fn request(
         put = put.ignore_lease();
     }
     Ok(put)
-}
-
-/// Warns that a part of the input is ignored. `etcdctl` ignores the same input without a message.
-pub fn warn_of_ignored(matches: &Matches, what: &str, advice: &str) {
-    if matches.program.has_own_name() {
-        eprintln!("Warning: ignoring {what}. {advice}");
-    }
 }
 
 /// Parses a hexadecimal lease ID.

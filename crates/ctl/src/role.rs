@@ -6,7 +6,7 @@ use etch_client::{KeySpan, PermissionType};
 
 use crate::connect::Ctl;
 use crate::display::auth::interval;
-use crate::{bad_args, groups, words};
+use crate::{bad_args, groups, surplus, words};
 
 /// Returns the definition of the `role` command.
 pub fn command() -> Command {
@@ -135,7 +135,11 @@ fn span(matches: &Matches, keys: &[String]) -> Result<KeySpan, Failure> {
     if prefix && from_key && (key.is_empty() || keys.len() == 1) {
         return Err(bad_args("--from-key and --prefix flags are mutually exclusive"));
     }
+    surplus::check_keys(matches, keys)?;
     if key.is_empty() {
+        if keys.len() > 1 {
+            surplus::refuse(matches, bad_args("unexpected endkey argument with an empty key"))?;
+        }
         let end = if prefix || from_key { &b"\0"[..] } else { b"" };
         return Ok(KeySpan { key: Bytes::from_static(b"\0"), range_end: end.into() });
     }

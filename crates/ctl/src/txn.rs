@@ -10,7 +10,7 @@ use etch_gotext as go;
 use crate::connect::Ctl;
 use crate::display::print;
 use crate::line::{self, invalid};
-use crate::{bad_args, del, get, groups, put};
+use crate::{bad_args, del, get, groups, put, surplus};
 
 const LONG: &str = "Txn reads multiple etcd requests from standard input and applies them as a single atomic transaction.
 
@@ -72,9 +72,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let cause = "the input has no request: the comparisons come first, then an empty line, then the requests";
         return Err(invalid("EOF").because(cause));
     }
-    if matches.program.has_own_name() && input.has_more() {
-        let advice = "Each empty line ends a block, so put only one between two blocks.";
-        put::warn_of_ignored(matches, "the input after the third block", advice);
+    if input.has_more() {
+        let why = "text follows the third block: put only one empty line between two blocks";
+        surplus::refuse(matches, invalid(why))?;
     }
     let answer = ctl.ask(async |client| {
         client.txn().when_all(compares).then_all(success).otherwise_all(failure).await
@@ -126,7 +126,7 @@ impl Input {
 
 /// Parses a request line: `put`, `get` or `del`, followed by that command's arguments and flags.
 pub fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
-    let words = line::split(line)?;
+    let words = line::split(line, matches.program.has_own_name())?;
     let line = String::from_utf8_lossy(line);
     let [name, rest @ ..] = &words[..] else {
         return Err(invalid(format!("invalid txn compare request: {line}")));
@@ -144,12 +144,7 @@ pub fn operation(matches: &Matches, line: &[u8]) -> Result<Op, Failure> {
         // The value cannot come from standard input, which carries the transaction itself.
         Ok(put::request(&again(put::flags())?, || None)?.into())
     } else if is("get") {
-        let get = again(get::flags())?;
-        if get.args.len() > 2 {
-            let advice = "A get takes a key and the end of a range.";
-            put::warn_of_ignored(matches, "the words after the second key of a get", advice);
-        }
-        Ok(get::request(&get)?.into())
+        Ok(get::request(&again(get::flags())?)?.into())
     } else if is("del") {
         Ok(del::request(&again(del::flags())?)?.into())
     } else {
@@ -173,8 +168,10 @@ pub fn comparison(matches: &Matches, line: &[u8]) -> Result<Comparison, Failure>
         return Err(invalid(format!("malformed comparison: {text}; got {got}")));
     }
     if has_rest {
-        let what = format!("the text after the comparison of {}", go::quote(&key));
-        put::warn_of_ignored(matches, &what, "Put each comparison on its own line.");
+        let key = go::quote(&key);
+        let why =
+            format!("text follows the comparison of {key}: put each comparison on its own line");
+        surplus::refuse(matches, invalid(why))?;
     }
     let request = || invalid(format!("invalid txn compare request: {text}"));
     let number = || go::parse_int(&String::from_utf8_lossy(&value), 10).map_err(|_| request());

@@ -7,7 +7,8 @@ use etch_client::{KeySpan, PermissionType};
 
 use crate::connect::Ctl;
 use crate::display::print;
-use crate::{bad_args, groups, password};
+use crate::line::invalid;
+use crate::{bad_args, groups, password, surplus};
 
 const PASSWORD_FILE: &str = "new-user-password-file";
 
@@ -75,6 +76,9 @@ fn add(matches: &Matches) -> Result<(), Failure> {
         }
         (given, Some(password_of_file(matches.text(PASSWORD_FILE))?))
     } else if matches.is_on("no-password") {
+        if !from_flag.is_empty() {
+            surplus::refuse(matches, bad_args("--no-password excludes --new-user-password"))?;
+        }
         (given, None)
     } else if !from_flag.is_empty() {
         (given, Some(from_flag.to_owned()))
@@ -146,19 +150,28 @@ fn password_of_file(path: &str) -> Result<String, Failure> {
     password.ok_or_else(|| bad_args(format!("--{PASSWORD_FILE}: {path} is empty")))
 }
 
-/// Prompts twice for a new password. With `--interactive=false`, reads the first word of standard
-/// input instead, as etcdctl does.
+/// Reads a password of one word from the next line of standard input. Empty input gives an empty
+/// password.
+fn password_of_stdin(matches: &Matches) -> Result<String, Failure> {
+    let mut line = String::new();
+    if let Err(error) = etch_cli::stdio::stdin().read_line(&mut line) {
+        surplus::refuse(matches, invalid(format!("cannot read the password: {error}")))?;
+    }
+    if line.split_whitespace().count() > 1 {
+        let why = "with --interactive=false, the password must be one word";
+        let advice = "leave out that flag, and give the password twice, each time on its own line";
+        surplus::refuse(matches, invalid(why).because(advice))?;
+        eprintln!(
+            "Warning: with --interactive=false, only the first word of the input becomes the password."
+        );
+    }
+    Ok(line.split_whitespace().next().unwrap_or_default().to_owned())
+}
+
+/// Prompts twice for a new password, or reads it from standard input with `--interactive=false`.
 fn new_password(matches: &Matches, name: &str) -> Result<String, Failure> {
     if !matches.is_on("interactive") {
-        let mut line = String::new();
-        // Empty or unreadable input gives an empty password.
-        let _ = etch_cli::stdio::stdin().read_line(&mut line);
-        if line.split_whitespace().count() > 1 {
-            eprintln!(
-                "Warning: with --interactive=false, only the first word of the input becomes the password."
-            );
-        }
-        return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
+        return password_of_stdin(matches);
     }
     let ask = |prompt: String| password::ask(&prompt).map_err(unanswered);
     let first = ask(format!("Password of {name}: "))?;

@@ -13,7 +13,7 @@ use crate::display::{Display, decoded, print};
 use crate::fail::{failed, text};
 use crate::line::{self, invalid};
 use crate::read_ahead::ReadAhead;
-use crate::{bad_args, exec, exit, groups, trace, words};
+use crate::{bad_args, exec, exit, groups, surplus, trace, words};
 
 /// The environment variable for the key to watch.
 const KEY: &str = "ETCDCTL_WATCH_KEY";
@@ -46,11 +46,15 @@ fn flags() -> Vec<Flag> {
 fn run(matches: &Matches) -> Result<(), Failure> {
     let given = EnvRange::from_env()?;
     if matches.is_on("interactive") {
+        if !matches.args.is_empty() {
+            surplus::refuse(matches, bad_args("watch --interactive takes no arguments"))?;
+        }
         let ctl = lasting(matches)?;
         // The watches print, so they must not run on the runtime's worker thread.
         return ctl.run(LocalSet::new().run_until(interactive(&ctl, &given)));
     }
     let asked = WatchCommand::new(matches, &given).map_err(bad_args)?;
+    surplus::check_keys(matches, &asked.spec.keys)?;
     let ctl = lasting(matches)?;
     let spec = asked.spec.check().map_err(bad_args)?;
     ctl.run(async {
@@ -284,7 +288,7 @@ async fn obey(
     line: &[u8],
     tell: &mpsc::UnboundedSender<Failure>,
 ) -> Result<(), Failure> {
-    let words = line::split(line)?;
+    let words = line::split(line, ctl.matches.program.has_own_name())?;
     let line = String::from_utf8_lossy(line);
     let Some((first, rest)) = words.split_first() else {
         eprintln!("Invalid command: {line} (watch and progress supported)");
@@ -297,6 +301,7 @@ async fn obey(
         "watch" => {
             let matches = ctl.matches.again(flags(), rest).map_err(bad_args)?;
             let asked = WatchCommand::new(&matches, given).map_err(bad_args)?;
+            surplus::check_keys(&matches, &asked.spec.keys)?;
             if let Err(why) = asked.spec.check() {
                 eprintln!("Invalid command {line} ({why})");
                 return Ok(());
@@ -312,6 +317,9 @@ async fn obey(
             });
         }
         "progress" => {
+            if !rest.is_empty() {
+                surplus::refuse(&ctl.matches, invalid("progress takes no arguments"))?;
+            }
             let client = ctl.client.with_require_leader();
             client.request_progress().await.map_err(failed)?;
         }

@@ -2,7 +2,7 @@
 //! never calls a member. Both crates are needed for `backup`, and for the offline commands of
 //! etcdctl before 3.6, which scripts still use.
 
-use etch_cli::{Command, Failure, Flag, Matches, Program};
+use etch_cli::{Args, Command, Failure, Flag, Matches, Program};
 
 /// Builds the command tree of `etchctl`. `name` is the name by which the program was invoked.
 pub fn program(name: &'static str) -> Program {
@@ -35,10 +35,21 @@ pub fn program(name: &'static str) -> Program {
     if is_shown {
         program.root.short = "Reads and writes the keys of a server, and manages its cluster.";
         rename(&mut program.root, name);
+        refuse_arguments(&mut program.root);
     } else {
         hide_own(&mut program.root);
     }
     program
+}
+
+/// Makes each command whose usage line shows no arguments refuse them. etcdctl ignores them, so
+/// that `etcdctl defrag HOST` defragments another member.
+fn refuse_arguments(command: &mut Command) {
+    if command.children.is_empty() && command.usage.trim_end_matches(" [options]") == command.name()
+    {
+        command.args = Args::None;
+    }
+    command.children.iter_mut().for_each(refuse_arguments);
 }
 
 /// Leaves the commands and flags that etcdctl does not have out of the help.

@@ -1,0 +1,21 @@
+//! Refuses input that a command would not use. Under the name `etcdctl`, such input is ignored as
+//! in etcd's tool, because scripts rely on that.
+
+use etch_cli::{Failure, Matches};
+
+use crate::bad_args;
+
+/// Returns `failure` as an error, unless the program runs under the name `etcdctl`.
+pub fn refuse(matches: &Matches, failure: Failure) -> Result<(), Failure> {
+    if matches.program.has_own_name() { Err(failure) } else { Ok(()) }
+}
+
+/// Refuses the arguments after a key and the end of its range. `keys` begins with the key.
+pub fn check_keys(matches: &Matches, keys: &[String]) -> Result<(), Failure> {
+    if keys.len() <= 2 {
+        return Ok(());
+    }
+    let why =
+        format!("too many arguments: expected a key and a range end, got {} keys", keys.len());
+    refuse(matches, bad_args(why))
+}
