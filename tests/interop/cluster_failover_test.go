@@ -3,7 +3,6 @@ package interop
 // Clients leave a member that does not serve, although its port is open.
 
 import (
-	"net"
 	"net/http"
 	"path/filepath"
 	"strings"
@@ -27,10 +26,7 @@ func TestClientsLeave(t *testing.T) {
 		clientsLeave(t, c.members[0], good)
 		out, _ := etchctl(t, c.members[0].own(), "endpoint", "status", "--command-timeout=60s")
 		hasParts(t, "endpoint status", out, "the member is not serving")
-		remote := fromAnotherMachine(t, c.members[0])
-		attractsNoClient(t, remote)
-		out, _ = etchctl(t, remote, "endpoint", "status", "--command-timeout=60s")
-		hasParts(t, "endpoint status from another machine", out, "the member is not serving")
+		attractsNoClient(t, c.members[0].own())
 	})
 	t.Run("a member without a quorum since its start", func(t *testing.T) {
 		c := runCluster(t, []string{"etch", "etch"}, "--unsafe-no-fsync")
@@ -39,20 +35,16 @@ func TestClientsLeave(t *testing.T) {
 		c.members[0].Launch(t)
 		c.members[0].says(t, "no quorum since the start")
 		clientsLeave(t, c.members[0], good)
-		remote := fromAnotherMachine(t, c.members[0])
-		attractsNoClient(t, remote)
-		for _, command := range [][]string{{"endpoint", "status"}, {"snapshot", "save", filepath.Join(t.TempDir(), "db")}} {
-			if out, succeeded := etchctl(t, remote, append(command, "--command-timeout=60s")...); !succeeded {
-				t.Errorf("%v from another machine: %s", command, out)
-			}
+		endpoint := c.members[0].own()
+		attractsNoClient(t, endpoint)
+		if out, succeeded := etchctl(t, endpoint, "endpoint", "status", "--command-timeout=60s"); !succeeded {
+			t.Errorf("endpoint status: %s", out)
+		}
+		out, succeeded := etchctl(t, endpoint, "snapshot", "save", filepath.Join(t.TempDir(), "db"), "--command-timeout=60s")
+		if succeeded || !strings.Contains(out, "etchutl salvage") {
+			t.Errorf("snapshot save: %s", out)
 		}
 	})
-}
-
-// fromAnotherMachine returns an endpoint whose connections reach a server from an address that is not the server's own.
-func fromAnotherMachine(t *testing.T, s *Server) string {
-	route := relayRoute{target: s.own(), dialer: net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}}}
-	return startRelay(t, anyPort, func(relayClient) relayRoute { return route }).addr
 }
 
 // attractsNoClient checks that a gRPC client's connection fails, so that the client sends no call to the endpoint.

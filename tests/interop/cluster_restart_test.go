@@ -5,16 +5,12 @@ package interop
 import (
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 	"syscall"
 	"testing"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // etcd-io/etcd#13785: etcd answers nothing. The member comes back with a peer certificate of the wrong CA, so the
@@ -43,20 +39,12 @@ func TestRestartWithoutQuorum(t *testing.T) {
 	member.Launch(t)
 	member.says(t, "no quorum since the start")
 
-	alone = newClient(t, member)
-	if got := ok[*clientv3.StatusResponse](t)(alone.Status(timeout(), member.own())); got.Leader != 0 || got.RaftAppliedIndex == 0 {
-		t.Errorf("status: %v", got)
-	}
-	if got := ok[*clientv3.GetResponse](t)(alone.Get(timeout(), "a", clientv3.WithSerializable())); len(got.Kvs) != 1 {
-		t.Errorf("serializable read: %v", got)
-	}
-	ok[*clientv3.MemberListResponse](t)(alone.MemberList(timeout(), clientv3.WithSerializable()))
-	snapshot := ok[*clientv3.SnapshotResponse](t)(alone.SnapshotWithVersion(timeout())).Snapshot
-	if file := ok[[]byte](t)(io.ReadAll(snapshot)); !strings.Contains(string(file), "before") {
-		t.Error("the snapshot lacks the key")
-	}
-	if _, err := pb.NewKVClient(alone.ActiveConnection()).Put(timeout(), &pb.PutRequest{Key: []byte("a")}); status.Code(err) != codes.Unavailable {
-		t.Errorf("a put: %v", err)
+	// gRPC clients get no connection, also on the member's own machine. etch's tools get the member's own state.
+	attractsNoClient(t, member.own())
+	for _, command := range [][]string{{"endpoint", "status"}, {"get", "a", "--consistency=s"}, {"member", "list", "--consistency=s"}} {
+		if out, good := etchctl(t, member.own(), append(command, "--command-timeout=60s")...); !good {
+			t.Errorf("%v: %s", command, out)
+		}
 	}
 	if strings.Contains(member.Log.String(), readyLine) {
 		t.Error("the member says that it is ready")
@@ -84,7 +72,7 @@ func TestRestartWithoutQuorum(t *testing.T) {
 
 	issue(0, right)
 	c.ready(t, 0)
-	ok[*clientv3.PutResponse](t)(alone.Put(timeout(), "a", "after"))
+	ok[*clientv3.PutResponse](t)(newClient(t, member).Put(timeout(), "a", "after"))
 }
 
 // etcd-io/etcd#20262: the keys of a watch have not changed since before the compaction.

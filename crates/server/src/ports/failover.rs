@@ -1,11 +1,8 @@
 //! Makes clients leave a member that does not serve, although its port stays open for the health
 //! pages. Most clients stay where they get an answer, even an error, so their connections must end.
 //!
-//! A call that only another member can serve ends its connection. gRPC clients on other machines
-//! get no connection before the member's first quorum.
-//!
-//! Most clients do not repeat a refused write. Rejected: accepting only local connections, since
-//! operators save a survivor's snapshot from their own machine.
+//! A call that only another member can serve ends its connection. Most clients do not repeat a
+//! refused write, so gRPC clients get no connection before the member's first quorum.
 //!
 //! Other calls are refused with `Unavailable: there is no connection available`, the only status
 //! after which Go's client retries a write elsewhere. The ports open only after the request
@@ -14,7 +11,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -84,9 +81,8 @@ impl Failover {
     /// Whether to close a new HTTP/2 connection unanswered, at a member that sends its clients away.
     ///
     /// A gRPC client waits for the server's settings, and sends calls to each endpoint that has sent
-    /// them. So it gets none from a member that `is_starting`, unless it runs on the member's
-    /// machine, where an operator may need the status or a snapshot. After a GOAWAY gRPC dials the
-    /// same address again, and only if that fails does it back off and try the next endpoint.
+    /// them. So it gets none from a member that `is_starting`. After a GOAWAY gRPC dials the same
+    /// address again, and only if that fails does it back off and try the next endpoint.
     ///
     /// A connection that sends a request without waiting is always served. Clients of the health
     /// pages do that, and so does `etch_client` after a closed connection.
@@ -96,19 +92,12 @@ impl Failover {
         io: &mut Rewind<impl AsyncRead + Unpin>,
         is_starting: bool,
     ) -> bool {
-        let Some(address) = peer.remote.map(|remote| remote.ip()) else { return false };
-        let is_kept_out = is_starting && !is_own_machine(address, peer);
-        let was_sent_away = self.recent().addresses.contains_key(&address);
-        (is_kept_out || was_sent_away)
+        let address = peer.remote.map(|remote| remote.ip());
+        let was_sent_away = address.is_some_and(|it| self.recent().addresses.contains_key(&it));
+        (is_starting || was_sent_away)
             && timeout(FIRST_BYTES_TIMEOUT, io.read_ahead_to_request()).await.is_err()
-            && (self.recent().addresses.remove(&address).is_some() || is_kept_out)
+            && (address.and_then(|it| self.recent().addresses.remove(&it)).is_some() || is_starting)
     }
-}
-
-/// Whether a connection from `address` was opened on this machine. Other loopback addresses do not
-/// count, since sidecar proxies use them for the clients of other machines.
-fn is_own_machine(address: IpAddr, peer: &Peer) -> bool {
-    address == Ipv4Addr::LOCALHOST || peer.local.is_some_and(|local| local.ip() == address)
 }
 
 /// Records whether a call on a connection was refused because only another member can serve the call.

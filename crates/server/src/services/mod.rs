@@ -21,7 +21,7 @@ use bytes::Bytes;
 use etch_api::decode::{decode, decode_txn};
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb as pb;
-use etch_api::{Error, Method, Status};
+use etch_api::{Code, Error, Method, Status};
 use etch_config::Mode;
 use etch_member::CALL;
 use etch_member::cluster::compare::SAME_TXNS_FROM;
@@ -38,6 +38,10 @@ use crate::calls::stream::StreamCall;
 use crate::calls::unary::{Call, CallResponse};
 use crate::calls::{CallKind, NetThreadState, claim, reads, reserve};
 
+/// The refusal of a snapshot before the member has caught up. The snapshot could replace a newer backup.
+const NO_SNAPSHOT: &str = "the member has had no quorum since its start, so its data may be outdated: take the snapshot from \
+    another member, or stop this member and run `etchutl salvage DATA-DIR FILE`";
+
 /// The checks before every method: the member's serving state must allow the method, a learner serves only local
 /// requests, the client's API version must be UTF-8, and a call that requires a leader fails without one.
 fn admit(
@@ -46,6 +50,9 @@ fn admit(
     info: &CallInfo,
     message: &Bytes,
 ) -> Result<(), Status> {
+    if method == Method::Snapshot && !net.member.lifecycle.progress().is_published {
+        return Err(Status::new(Code::FailedPrecondition, NO_SNAPSHOT));
+    }
     match net.member.serving() {
         Serving::Ready | Serving::Leaderless | Serving::Stopping | Serving::Joining => {}
         Serving::Starting if is_local(method, info, message) => {}
@@ -99,7 +106,7 @@ fn outlasts_damage(net: &NetThreadState, method: Method) -> bool {
 #[cold]
 fn is_local(method: Method, info: &CallInfo, message: &Bytes) -> bool {
     let is_local = match method {
-        Method::Status | Method::Snapshot | Method::Hash | Method::HashKv => true,
+        Method::Status | Method::Hash | Method::HashKv => true,
         Method::Usage | Method::Top => true,
         Method::Range => decode::<pb::RangeRequest>(message).is_ok_and(|r| r.serializable),
         Method::Txn => {
