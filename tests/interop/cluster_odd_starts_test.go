@@ -180,45 +180,6 @@ func TestStartBesideASilentMember(t *testing.T) {
 	s.says(t, `"warn"`, "differ from the flags", moved)
 }
 
-// TestForceIsRefusedAndRecoverIsNot: the flag does not end a cluster that works. The command recovers one that does not.
-func TestForceIsRefusedAndRecoverIsNot(t *testing.T) {
-	t.Parallel()
-	c := runCluster(t, []string{"etch", "etcd", "etcd"})
-	s, flags, tool := c.members[0], c.members[0].Own, asEtcdutl(t)
-	until(t, "a put", func() error {
-		_, err := newClient(t, s).Put(timeout(), "a", "1")
-		return err
-	})
-	if out := utl(tool, ".", "recover", s.Dir, "--timeout=10ms"); !strings.Contains(out, "in use by another process") {
-		t.Errorf("beside its server: %s", out)
-	}
-	lost := fmt.Sprintf("Removed member %x (%s)\n", c.id(t, 1), c.initial(1))
-	s.Stop(t, syscall.SIGTERM)
-	s.Own = slices.Concat(flags, []string{"--force-new-cluster", longTimeouts})
-	refuses(t, s, "--force-new-cluster is refused")
-
-	c.members[1].Stop(t, syscall.SIGKILL)
-	c.members[2].Stop(t, syscall.SIGKILL)
-	for _, wrong := range [][]string{{filepath.Dir(s.Dir)}, {s.Dir, "--wal-dir=" + t.TempDir()}} {
-		if out := utl(tool, ".", append([]string{"recover"}, wrong...)...); !strings.HasSuffix(out, "exit status 1") {
-			t.Errorf("%v: %s", wrong, out)
-		}
-	}
-	for _, isFirst := range []bool{true, false} {
-		if out := utl(tool, ".", "recover", s.Dir); strings.Contains(out, lost) != isFirst || !strings.HasSuffix(out, "exit status 0") {
-			t.Fatalf("first time: %v\n%s", isFirst, out)
-		}
-	}
-	s.Own = flags
-	s.Start(t)
-	if r := ok[*clientv3.GetResponse](t)(newClient(t, s).Get(timeout(), "a")); r.Count != 1 || len(names(t, s)) != 1 {
-		t.Errorf("keys %v, members %v", r.Kvs, names(t, s))
-	}
-	if log := s.Log.String(); strings.Contains(log, "differ from the flags") && !strings.Contains(log, "failed to publish") {
-		t.Errorf("a warning about the removed members\n%s", s.Log.Tail())
-	}
-}
-
 // TestRemovedFounderWithItsOldSettings: it writes no directory that would keep it from joining.
 func TestRemovedFounderWithItsOldSettings(t *testing.T) {
 	// Not parallel: the other member has only a second to answer the founder.
@@ -257,7 +218,7 @@ func TestAlarmOfARemovedMember(t *testing.T) {
 	}
 }
 
-// TestStartsInTheWrongPlace: a data directory that is one level off gets a warning, and a port in use is named last.
+// TestStartsInTheWrongPlace: a data directory that is one level off of another member gets a warning, and a port in use is named last.
 func TestStartsInTheWrongPlace(t *testing.T) {
 	t.Parallel()
 	right := startServer(t, "etch")

@@ -207,26 +207,6 @@ func TestRestoredFromTheSameData(t *testing.T) {
 	}
 }
 
-// TestRestoredWithoutClusterFlags: each member is a cluster of its own then, and all have the same IDs.
-func TestRestoredWithoutClusterFlags(t *testing.T) {
-	t.Parallel()
-	backup, c, ctl := backupWith(t, "etch", "1"), newCluster(t, []string{"etch", "etch"}), asEtcdctl(t)
-	for _, s := range c.members {
-		restoreTo(t, backup, s.Dir)
-		s.Start(t)
-		s.says(t, `"warn"`, "differ from the flags", "localhost:2380", c.initial(1))
-	}
-	first := c.members[0].own()
-	for _, command := range []string{"health", "status"} {
-		for second, warns := range map[string]bool{c.members[1].own(): true, "http://" + first: false} {
-			out := utl(ctl, ".", "endpoint", command, "--command-timeout=1m", "--endpoints="+first+","+second)
-			if strings.Contains(out, "are not one cluster") != warns || !strings.HasSuffix(out, "exit status 0") {
-				t.Errorf("%s with %s:\n%s", command, second, out)
-			}
-		}
-	}
-}
-
 func TestForcedNewClusterNamesTheRemoved(t *testing.T) {
 	t.Parallel()
 	c := runCluster(t, []string{"etch", "etch"})

@@ -202,12 +202,7 @@ func restartsWithoutEnd(g *guest) {
 
 func movesFromDebian(g *guest) {
 	g.must("apt install /opt/etcd-server_*.deb && etcdctl put greeting hello")
-	const reminder = "dpkg-reconfigure etch 2>&1 | grep 'set ETCD_DATA_DIR=/var/lib/etcd/default'"
-	commands := pageCommands(g.t, moveFromDebian)
-	g.enter(commands[0])
-	g.must(reminder)
-	g.enter(commands[1:]...)
-	g.must("! " + reminder)
+	g.follow(moveFromDebian)
 	g.expect("systemctl show etcd --value -p Id", "etch.service")
 }
 

@@ -169,6 +169,7 @@ func TestJoiningMemberWarnsOfV2Keys(t *testing.T) {
 	joined := c.place(t, "etch")
 	c.enter(t, joined, "etch", true)
 	logs(t, c.members[joined].Log, "the cluster has keys, users or roles of the v2 API")
+	c.members[joined].Restart(t, syscall.SIGKILL)
 }
 
 func TestDoctorRepairs(t *testing.T) {
@@ -221,9 +222,17 @@ func TestDoctorRepairs(t *testing.T) {
 			p.refuses(t, state.next, state.why)
 			if state.code != "version-too-new" {
 				moved := p.copied(t, "etch")
-				moved.serves(t, "etch")
+				moved.found(t, "etch", state.code, "error")
+				for range 2 {
+					endsWith(t, moved.Server, "--v2-deprecation=write-only-drop-data")
+				}
+				moved.Env = []string{"ETCD_V2_DEPRECATION=write-only-drop-data"}
+				moved.Start(t)
 				moved.says(t, `"warn"`, "v2 API")
-				p.found(t, "etch", state.code, "warning")
+				moved.Stop(t, syscall.SIGTERM)
+				// A member that has run etch needs no permission.
+				moved.Env = nil
+				moved.serves(t, "etch")
 			}
 			p.found(t, state.target, state.code, "error")
 			p.repair(t, state.target, state.code)

@@ -316,7 +316,9 @@ fn set(config: &mut Config, path: &str, key: &str, to: Kind, node: &Node) -> Res
             let open = scalar::boolean(text()?).ok_or_else(|| expected("true or false"))?;
             to.set(config, &open.to_string()).map_err(|why| invalid(path, node.line, key, why))?;
         }
-        Kind::Phases(_) | Kind::Ignored | Kind::Renamed(_) => {}
+        // etcd accepts any value of this key.
+        Kind::Phases(_) => drop(text().map(|text| to.set(config, text))),
+        Kind::Ignored | Kind::Renamed(_) => {}
     }
     Ok(())
 }

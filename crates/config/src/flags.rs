@@ -313,10 +313,10 @@ static CLUSTERING: &[Flag] = &[
         Text(|c| &mut c.auto_compaction_mode),
         "Whether --auto-compaction-retention is a duration ('periodic') or a number of revisions ('revision').",
     ),
-    no_effect(
+    flag(
         "v2-deprecation",
         Phases(&["gone", "write-only", "write-only-drop-data", "write-only-skip-check"]),
-        "The phase of the removal of etcd's v2 store. This flag is deprecated.",
+        "With 'write-only-drop-data' or 'write-only-skip-check', start on a data directory of etcd that has keys of the v2 API, and drop those keys. The other values have no effect.",
     ),
 ];
 
@@ -643,7 +643,7 @@ static UNSAFE: &[Flag] = &[
     flag(
         "force-new-cluster",
         Switch(|c| &mut c.force_new_cluster),
-        "Remove all other members from the cluster, and keep the data of this member. Use this flag for one start, to recover from a lost quorum.",
+        "Remove all other members from the cluster, and keep the data of this member. Use this flag to recover from a lost quorum. It acts once, and is then ignored until the member has started without it.",
     ),
     flag(
         "unsafe-no-fsync",

@@ -158,8 +158,10 @@ pub struct Config {
     pub auto_compaction_mode: String,
     /// The unparsed flag value. [`Config::auto_compaction`] interprets it.
     pub auto_compaction_retention: String,
-    /// etcd's deprecation stage of the v2 store. The flag is accepted, but the stage is always `write-only`.
+    /// etcd's deprecation stage of the v2 store. It is always `write-only`, as in etcd 3.7.
     pub v2_deprecation: String,
+    /// Whether `--v2-deprecation` permits the first start on etcd's data with keys, users or roles of the v2 API.
+    pub may_drop_v2_content: bool,
     /// The settings for discovering the initial members.
     pub discovery: Discovery,
     /// The settings of automatic membership (`--auto-join`, `--observer`).
@@ -344,6 +346,11 @@ const fn secs(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
+/// Whether this value of `--v2-deprecation` permits the loss of the v2 store.
+pub fn may_drop_v2_content(stages: &str) -> bool {
+    stages.split(',').any(|stage| matches!(stage, "write-only-drop-data" | "write-only-skip-check"))
+}
+
 impl Default for Config {
     fn default() -> Config {
         let urls = |text: &str| urls::parse_list(text).unwrap_or_default();
@@ -397,6 +404,7 @@ impl Default for Config {
             auto_compaction_mode: "periodic".into(),
             auto_compaction_retention: "0".into(),
             v2_deprecation: "write-only".into(),
+            may_drop_v2_content: false,
             discovery: Discovery::default(),
             auto_join: AutoJoin::default(),
             replica_of: String::new(),

@@ -44,7 +44,7 @@ pub(super) enum Kind {
     /// Comma-separated URLs, or `*`.
     Origins(fn(&mut Config) -> &mut BTreeSet<String>),
     Choice(&'static [&'static str], fn(&mut Config) -> &mut String),
-    /// Comma-separated choices, which are validated and then discarded.
+    /// The comma-separated stages of `--v2-deprecation`.
     Phases(&'static [&'static str]),
     Gates(fn(&mut Config) -> &mut FeatureGates),
     /// An obsolete flag: accepted as a switch, without effect.
@@ -231,6 +231,7 @@ impl Kind {
                 if let Some(bad) = text.split(',').find(|phase| !choices.contains(phase)) {
                     bail!("invalid value {bad:?}");
                 }
+                config.may_drop_v2_content = crate::may_drop_v2_content(text);
             }
             Gates(field) => field(config).set(text)?,
             Gate(name) => {

@@ -72,8 +72,8 @@ pub fn data_nearby(config: &Config, disk: &dyn Disk, log: &Logger) {
     }
     log_warn!(
         log,
-        "--data-dir has no data, but a directory one level above or below it has; starting without data. To use \
-         that data, stop this member and set --data-dir to that directory",
+        "--data-dir has no data, but a directory one level above or below it has. To use that data, stop this \
+         member and set --data-dir to that directory",
         "data-dir" => config.data_dir,
         "found-data-dirs" => found.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>(),
     );
@@ -135,9 +135,17 @@ fn forced(recovered: &Recovered, log: &Logger) {
     let name = |member: &MemberRow| format!("{:x} ({})", member.id, member.listed());
     log_warn!(
         log,
-        "--force-new-cluster removes all other members; those that still run will stop. Take the flag out before \
-         the next start, which would otherwise be refused, or remove the members that are added until then",
+        "--force-new-cluster removes all other members; those that still run will stop",
         "removed-members" => forced.removed.iter().map(name).collect::<Vec<_>>(),
+    );
+}
+
+/// Explains why `--force-new-cluster` has no effect.
+pub fn force_ignored(log: &Logger) {
+    log_warn!(
+        log,
+        "--force-new-cluster is ignored, because the previous start had the flag too. Remove the flag from the \
+         settings. To recover from a lost quorum again, stop this member and run `etchutl recover`",
     );
 }
 
@@ -169,7 +177,7 @@ fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
     }
     let advertised = &config.initial_advertise_peer_urls;
     // The flags are not needed for a restart, and may have been left out.
-    if *advertised == Config::default().initial_advertise_peer_urls {
+    if !has_peer_url(config) {
         return false;
     }
     // A member that has joined is in its table only after it has caught up.
@@ -194,6 +202,34 @@ fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
     // member.
     let has_removed = stored.removed().next().is_some();
     !advertised.iter().all(is_stored) || (!has_removed && listed.iter().any(is_unknown))
+}
+
+/// Whether the settings give a peer URL other than the default.
+pub fn has_peer_url(config: &Config) -> bool {
+    config.initial_advertise_peer_urls != Config::default().initial_advertise_peer_urls
+}
+
+/// Whether other members may reach this process at one of the `stored` peer URLs. If not, the process runs on a copy of
+/// another member's data.
+pub fn may_run_at(config: &Config, stored: &[String]) -> bool {
+    let is_wildcard = |host: &str| host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+    let is_ours = |url: Url| {
+        // A first start stores the URL from the list, if that URL resolves to the advertised one.
+        let is_listed = !config.discovery.srv.is_empty()
+            || etch_net::ListEntry::split(&config.initial_cluster)
+                .any(|entry| Url::parse(entry.url).is_ok_and(|listed| listed == url));
+        let is_advertised =
+            |own: &Url| own.host == url.host || (is_listed && may_resolve_alike(own, &url));
+        // A restart needs no advertised URL. A copy on another machine may listen on all addresses too.
+        let is_bound = |own: &Url| {
+            let hosts = own.split_host().zip(url.split_host());
+            let covers = hosts.is_some_and(|(own, url)| is_wildcard(own.0) && own.1 == url.1);
+            own.host == url.host || (covers && !has_peer_url(config))
+        };
+        config.initial_advertise_peer_urls.iter().any(is_advertised)
+            || config.listen_peer_urls.iter().any(is_bound)
+    };
+    stored.iter().filter_map(|url| Url::parse(url).ok()).any(is_ours)
 }
 
 /// Whether two URLs differ only in that one has a host name and the other an address.
@@ -248,6 +284,26 @@ mod tests {
         ] {
             let config = flags(advertised, cluster);
             assert_eq!(flags_differ(&config, 1, &stored()), differ, "{advertised} {cluster}");
+        }
+    }
+
+    #[test]
+    fn only_a_member_at_another_address_is_a_copy() {
+        for (advertised, listen, cluster, is_original) in [
+            ("http://a:1", "http://0.0.0.0:1", "", true),
+            ("https://a:1", "https://0.0.0.0:1", "", true),
+            ("http://10.0.0.1:1", "http://0.0.0.0:1", "a=http://a:1", true),
+            ("http://localhost:2380", "http://0.0.0.0:1", "", true),
+            ("http://before-its-update:1", "http://a:1", "", true),
+            ("http://10.0.0.9:1", "http://0.0.0.0:1", "a=http://10.0.0.9:1", false),
+            ("http://spare:1", "http://0.0.0.0:1", "a=http://a:1", false),
+            ("http://a:2", "http://0.0.0.0:2", "a=http://a:1", false),
+            ("http://localhost:2380", "http://localhost:2380", "", false),
+        ] {
+            let listen_peer_urls = urls::parse_list(listen).expect("a URL");
+            let config = Config { listen_peer_urls, ..flags(advertised, cluster) };
+            let stored = ["http://a:1".to_owned()];
+            assert_eq!(may_run_at(&config, &stored), is_original, "{advertised} {listen}");
         }
     }
 

@@ -62,7 +62,7 @@ pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapsho
 pub use parts::Connection;
 pub use recover::{
     DIVERGED, Forced, Identity, MemberParts, REPLACE, RecoverError, Recovered, Recovery,
-    SnapshotFile, data_nearby,
+    SnapshotFile, data_nearby, forget_removed_peers,
 };
 pub use status::{Progress, RaftStatus};
 pub use transfers::Initiator;

@@ -9,6 +9,7 @@ mod directory;
 mod error;
 mod force;
 mod inspect;
+mod markers;
 mod nearby;
 
 use std::io;
@@ -35,6 +36,7 @@ use self::directory::exists;
 pub use self::directory::{DIVERGED, REPLACE};
 pub use self::error::RecoverError;
 pub use self::force::Forced;
+pub use self::markers::forget_removed_peers;
 pub use self::nearby::data_nearby;
 use crate::comparison::{OUTVOTED, OUTVOTED_TEXT};
 use crate::convert::entry_to_raft;
@@ -44,6 +46,11 @@ use crate::restore::addition;
 
 /// The first cluster version whose members take raft's configuration from the B+tree.
 const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
+
+/// Begins with the text of etcd 3.6, which refuses the same directories.
+const V2_REFUSAL: &str = "detected disallowed custom content in v2store: the data directory has keys, users or roles of \
+    etcd's v2 API, which etch would drop, and which no backup contains. If you need them, start etcd 3.5 again, and copy \
+    them to v3 keys. Then start etch with --v2-deprecation=write-only-drop-data (ETCD_V2_DEPRECATION)";
 
 /// The location of the files, and how to create them if there are none.
 #[derive(Clone, Debug)]
@@ -63,6 +70,8 @@ pub struct Recovery {
     pub may_create: bool,
     /// Make this member the only one of a new cluster with the old data (`--force-new-cluster`).
     pub force_new_cluster: bool,
+    /// Whether to open etcd's files if they have keys, users or roles of the v2 API, which are then lost.
+    pub may_drop_v2_content: bool,
     /// The memory that the process may use.
     pub memory: MemoryShares,
     /// How the WAL is written.
@@ -112,6 +121,8 @@ pub struct Recovered {
     pub corrected: Vec<(u64, Difference)>,
     /// What `--force-new-cluster` has done.
     pub forced: Option<Forced>,
+    /// Whether this member is the only voter of an existing cluster once its whole log is applied.
+    pub is_sole_voter: bool,
     /// The ids of the initial members of a new or restored cluster. Empty unless this member is an
     /// initial member and has not seen an election yet.
     pub founders: Vec<u64>,
@@ -146,8 +157,8 @@ pub struct MemberParts {
     pub(crate) is_replica: bool,
 }
 
-/// Decides whether a member may be forced into a new cluster. It gets the members that would be removed.
-type ForceCheck<'a> = &'a dyn Fn(Identity, &[Member]) -> anyhow::Result<()>;
+/// Decides whether a member may be forced into a new cluster. It gets the member, and those that would be removed.
+type ForceCheck<'a> = &'a dyn Fn(Identity, &Member, &[Member]) -> anyhow::Result<()>;
 
 impl Recovery {
     /// Default settings for these directories: a cluster of one, without a quota or a memory limit.
@@ -160,6 +171,7 @@ impl Recovery {
             joins: None,
             may_create: true,
             force_new_cluster: false,
+            may_drop_v2_content: true,
             memory: MemoryShares::UNLIMITED,
             wal: wal::Options::default(),
             backend: backend::Options::default(),
@@ -169,7 +181,7 @@ impl Recovery {
 
     /// Opens the directory, or creates it.
     pub fn open(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
-        self.open_checked(disk, &|_, _| Ok(()))
+        self.open_checked(disk, &|_, _, _| Ok(()))
     }
 
     /// Like [`Recovery::open`], but `may_force` can refuse `force_new_cluster` before the log is changed.
@@ -194,7 +206,7 @@ impl Recovery {
             return Err(RecoverError::Refused(why));
         }
         let unforced = Self { force_new_cluster: false, ..self.clone() };
-        unforced.open_or(disk, &|_, _| Ok(()), |_, state| Err(self.no_wal(&state)))
+        unforced.open_or(disk, &|_, _, _| Ok(()), |_, state| Err(self.no_wal(&state)))
     }
 
     /// Opens the directory, or calls `without_log` with the database if the WAL is missing or blank.
@@ -394,6 +406,7 @@ impl Recovery {
             has_v2_content: false,
             corrected: Vec::new(),
             forced: None,
+            is_sole_voter: false,
             founders: founders.iter().map(|member| member.id).collect(),
         })
     }
@@ -489,6 +502,10 @@ impl Recovery {
         let in_log = configuration.as_ref().filter(|_| is_old);
         let corrected = in_log.map(|in_log| state.correct_members(in_log));
         let has_v2_content = self.has_v2_content(disk, &at, &found.entries);
+        // Only etch writes checksums. If it has run here before, a refusal would stop a member of a working cluster.
+        if has_v2_content && !self.may_drop_v2_content && backend.checksum_progress().0 == 0 {
+            return Err(RecoverError::Refused(V2_REFUSAL.into()));
+        }
         let mut entries = found.entries;
         let mut hard_state = found.hard_state;
         let last = entries.last().map_or(snapshot_index, raftpb::Entry::index);
@@ -517,7 +534,8 @@ impl Recovery {
             let uncommitted = last.saturating_sub(commit);
             let known = (commit, hard_state.term());
             let (from, removed) = self.force_alone(&state, identity.member, known, &mut entries)?;
-            may_force(identity, &removed).map_err(|e| RecoverError::Refused(e.to_string()))?;
+            let us = force::record(identity.member, &state, &entries);
+            may_force(identity, &us, &removed).map_err(|e| RecoverError::Refused(e.to_string()))?;
             commit = entries.last().map_or(commit, raftpb::Entry::index);
             forced = Some(Forced { wal_commit: durable_commit, commit, uncommitted, removed });
             let term = entries.last().map_or(0, raftpb::Entry::term).max(hard_state.term());
@@ -537,6 +555,7 @@ impl Recovery {
             founders.sort_unstable();
             founders.dedup();
         }
+        let is_sole_voter = is_sole_voter(identity.member, &state, &entries);
         let conf_state = ConfState { voters, learners, ..ConfState::default() };
         let hard_state = HardState {
             term: hard_state.term().max(snapshot_term),
@@ -566,6 +585,7 @@ impl Recovery {
             has_v2_content,
             corrected: corrected.unwrap_or_default(),
             forced,
+            is_sole_voter,
             founders,
         })
     }
@@ -634,6 +654,15 @@ impl Recovery {
         }
         Ok(())
     }
+}
+
+/// Whether `us` is the only voter after all `entries` are applied to `state`.
+fn is_sole_voter(us: u64, state: &State, entries: &[raftpb::Entry]) -> bool {
+    let (voters, learners) = state.members().voters_and_learners();
+    let mut members = Configuration::new(&raftpb::ConfState::simple(voters, learners));
+    let unapplied = entries.iter().filter(|entry| entry.index() > state.index());
+    unapplied.filter_map(conf_change).for_each(|change| members.change(&change));
+    members.iter().filter(|id| members.votes(*id)).eq([us])
 }
 
 /// Decodes a configuration change. None for other entries, and for a malformed one, which apply reports.

@@ -8,7 +8,8 @@
 //!
 //! Recovery opens the database file, finds the newest snapshot that the log knows, and reads the
 //! log after that snapshot. It removes an incomplete last write, and loads the key index with one
-//! scan. During the initial corruption check, the peer ports answer only requests for the hash
+//! scan. A sole voter then asks the other members that its flags list. During that check and the
+//! initial corruption check, the peer ports answer only the same checks of other members
 //! (`ports::early`). Raft then commits and applies the remaining entries through the same code as
 //! live entries.
 //!
@@ -106,6 +107,9 @@ pub fn start(
         Deployment::General => founder::check_not_called(config, us, &listeners, log),
         Deployment::Temporary => Ok(()),
     })?;
+    if stopped.is_sole_voter {
+        early::check_listed(config, &stopped.member, &listeners)?;
+    }
     early::check_hashes(config, &stopped.member, &listeners)?;
     let urls = bind::grpc_urls(&listeners);
     Ok((serve(config, stopped, listeners, None, deployment, on_event)?, urls))
@@ -291,7 +295,7 @@ impl Supervisor {
                 is_open = true;
                 log_warn!(
                     member.log,
-                    "no quorum since the start; serving only status, serializable reads and snapshots"
+                    "no quorum since the start; serving only the status and serializable reads"
                 );
                 let _ = open_ports.send(());
             }

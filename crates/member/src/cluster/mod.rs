@@ -64,7 +64,7 @@ impl ClusterTasks {
         tasks.spawn_local(attributes::monitor(shared(), publish::attributes(&config)));
         tasks.spawn_local(alarms::monitor(shared()));
         if config.integrity.is_on() {
-            tasks.spawn_local(founders::monitor(shared(), disk));
+            tasks.spawn_local(founders::monitor(shared(), Arc::clone(&disk)));
             tasks.spawn_local(compare::monitor(shared(), config.clone()));
         }
         if !config.corrupt_check_time.is_zero() {
@@ -77,7 +77,7 @@ impl ClusterTasks {
         tasks.spawn_local(async move { received.hand_over(|batch| driver.submit(batch)).await });
         let own = shared();
         tasks.spawn_local(async move {
-            publish::run(&config, &own).await;
+            publish::run(&config, &own, disk).await;
             auto_compact::run(compaction, &own).await;
         });
         tokio::select! {

@@ -2,6 +2,7 @@
 //! earlier acknowledged writes are applied too, so clients are served only after it.
 
 use std::mem;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use etch_config::Config;
+use etch_disk::fs::Disk;
 use etch_os::{log_info, log_warn};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
@@ -51,7 +53,7 @@ impl Member {
 }
 
 /// Returns once the member is published, or the node has stopped.
-pub(super) async fn run(config: &Config, member: &Member) {
+pub(super) async fn run(config: &Config, member: &Member, disk: Arc<dyn Disk>) {
     let body = request(member, attributes(config));
     let began = Instant::now();
     let mut proposals = FuturesUnordered::new();
@@ -92,7 +94,17 @@ pub(super) async fn run(config: &Config, member: &Member) {
     if config.integrity.is_on() {
         super::compare::before_serving(member).await;
     }
+    end_recovery(member, disk).await;
     member.lifecycle.set_published();
+}
+
+/// Records that a recovered member has served, so that later starts do not ask the removed members again.
+async fn end_recovery(member: &Member, disk: Arc<dyn Disk>) {
+    let dir = member.snap_dir.with_file_name("");
+    let forget = move || etch_raft_node::forget_removed_peers(disk.as_ref(), &dir);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(forget).await {
+        log_warn!(member.log, "failed to remove file", "error" => error.to_string());
+    }
 }
 
 /// Waits until the cluster version is set. Programs that start with a new cluster parse the first

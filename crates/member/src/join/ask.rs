@@ -15,6 +15,8 @@ use http::{Request, StatusCode};
 use serde::Deserialize;
 use tokio::time::Instant;
 
+use crate::cluster::routes::MEMBERS;
+
 /// The pause before a request is repeated.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -63,7 +65,17 @@ pub(crate) async fn members(
     urls: &[String],
     timeout: Duration,
 ) -> Result<RunningCluster, (&'static str, anyhow::Error)> {
-    let page = peers.get(urls, "/members", timeout).await;
+    members_at(peers, urls, MEMBERS, timeout).await
+}
+
+/// Like [`members`], with a `path` that may have a query.
+pub(super) async fn members_at(
+    peers: &impl Peers,
+    urls: &[String],
+    path: &str,
+    timeout: Duration,
+) -> Result<RunningCluster, (&'static str, anyhow::Error)> {
+    let page = peers.get(urls, path, timeout).await;
     let page = page.map_err(|why| ("failed to get cluster response", why))?;
     let members: Vec<Member> = serde_json::from_slice(&page.body)
         .map_err(|why| ("failed to unmarshal cluster response", why.into()))?;

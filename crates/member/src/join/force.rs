@@ -1,67 +1,97 @@
-//! Before `--force-new-cluster` removes the other members, it asks them whether their cluster still
-//! works: the flag would make them stop, and lose the writes that only they have.
+//! Keeps a recovery from removing a working quorum. The removed members would stop, and the writes
+//! that only they have would be lost.
 //!
-//! It asks for `/downgrade/enabled`, the one page of the peer port that etcd answers after a
-//! linearizable read. The check cannot protect a cluster that has no quorum without this member,
-//! and `etchutl recover` does not make it.
+//! `--force-new-cluster` asks the other members before it changes the log. `etchutl recover` connects to
+//! no member, so the first start afterwards asks them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::bail;
 use etch_config::Config;
 use etch_os::log_info;
 use etch_os::logging::Logger;
+use etch_raft_node::Identity;
 use etch_state::members::Member;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::ask::{self, Peers};
-use crate::cluster::routes::DOWNGRADE;
+use crate::report::may_run_at;
 
-/// See [`super::check_no_leader`].
-pub(super) async fn check_no_leader(
-    config: &Config,
-    peers: &impl Peers,
-    cluster: u64,
-    others: &[Member],
-    log: &Logger,
-) -> anyhow::Result<()> {
-    if others.is_empty() {
-        return Ok(());
-    }
-    // Long enough for an election: this member may have been their leader.
-    let timeout = Duration::from_millis(config.request_timeout_ms());
-    log_info!(log, "asking the other members for a leader before forcing a new cluster", "timeout" => timeout);
-    let urls = others.iter().flat_map(|member| &member.peer_urls);
-    let ask = |url| async move { (url, finds_leader(peers, url, cluster, timeout).await) };
-    let mut asked: FuturesUnordered<_> = urls.map(String::as_str).map(ask).collect();
-    while let Some((url, has_leader)) = asked.next().await {
-        if has_leader {
-            bail!(
-                "--force-new-cluster is refused: {url} is a member of cluster {cluster:x}, which has a leader, and \
-                 the flag would remove and stop its members. Start without it (ETCD_FORCE_NEW_CLUSTER). To give \
-                 that cluster up, stop its members first; to make a separate cluster of a copy of the data, run \
-                 `etchutl recover {}`",
-                config.data_dir
-            );
-        }
-    }
-    Ok(())
+/// The members that a recovery removes.
+pub struct Removal<'a> {
+    /// The ids of the recovered member.
+    pub identity: Identity,
+    /// The stored peer URLs of the recovered member. They are unknown if it has not caught up with its own addition.
+    pub own_urls: &'a [String],
+    /// The peer URLs of the other members.
+    pub urls: &'a [String],
+    /// Whether the removal is already in the data directory.
+    pub is_stored: bool,
 }
 
-/// Whether the server at `url` is in this cluster, and reaches a leader with a quorum in time.
-async fn finds_leader(peers: &impl Peers, url: &str, cluster: u64, timeout: Duration) -> bool {
-    let urls = [url.to_owned()];
-    let search = async {
-        while ask::members(peers, &urls, timeout).await.is_ok_and(|found| found.cluster == cluster)
-        {
-            // This is the only peer endpoint that needs a linearizable read. An election can make
-            // it fail.
-            if peers.get(&urls, DOWNGRADE, timeout).await.is_ok() {
-                return true;
+/// See [`super::check_no_quorum`].
+pub(super) async fn check_no_quorum(
+    config: &Config,
+    peers: &impl Peers,
+    removal: &Removal<'_>,
+    log: &Logger,
+) -> anyhow::Result<()> {
+    // The other members never contact a copy at another peer URL, so the copy cannot stop them.
+    let is_copy = !removal.own_urls.is_empty() && !may_run_at(config, removal.own_urls);
+    if is_copy {
+        return Ok(());
+    }
+    let timeout = Duration::from_millis(config.request_timeout_ms());
+    log_info!(log, "checking that the members which the recovery removes have no quorum", "timeout" => timeout);
+    let Some(running) = find_quorum(peers, removal, timeout).await else { return Ok(()) };
+    let found = format!(
+        "other voters of cluster {:x} are running ({running}), and are a majority together with this member",
+        removal.identity.cluster
+    );
+    if removal.is_stored {
+        bail!(
+            "the first start after a recovery is refused: {found}. They would stop, and their newer writes would be \
+             lost. To go on with the recovered data, stop those members first. To join them again, put back your copy \
+             of the data directory from before the recovery; or remove this member from their cluster, add it again, \
+             and start it on an empty directory with --initial-cluster-state=existing"
+        );
+    }
+    bail!(
+        "--force-new-cluster is refused: {found}. They would stop, and their newer writes would be lost. To join them \
+         again, start without the flag (ETCD_FORCE_NEW_CLUSTER). To give their cluster up, stop those members first"
+    )
+}
+
+/// Returns the voters that answer, if they are a majority together with this member.
+///
+/// The members' own lists count, because this member may have missed changes of the membership.
+async fn find_quorum(
+    peers: &impl Peers,
+    removal: &Removal<'_>,
+    timeout: Duration,
+) -> Option<String> {
+    let Identity { member: us, cluster } = removal.identity;
+    let ask = async |url: String| ask::members(peers, &[url], timeout).await;
+    let mut asked: BTreeSet<String> = removal.urls.iter().cloned().collect();
+    let mut requests: FuturesUnordered<_> = asked.iter().cloned().map(ask).collect();
+    let mut lists: BTreeMap<String, Vec<Member>> = BTreeMap::new();
+    while let Some(answer) = requests.next().await {
+        let Some(answer) = answer.ok().filter(|answer| answer.cluster == cluster) else { continue };
+        let others = answer.members.iter().filter(|member| member.id != us);
+        let urls = others.flat_map(|member| member.peer_urls.iter().cloned());
+        requests.extend(urls.filter(|url| asked.insert(url.clone())).map(ask));
+        lists.insert(answer.source_url, answer.members);
+        for list in lists.values() {
+            let voters = || list.iter().filter(|member| !member.is_learner);
+            let has_answered = |m: &&Member| m.peer_urls.iter().any(|url| lists.contains_key(url));
+            let running: Vec<String> =
+                voters().filter(|m| m.id != us).filter(has_answered).map(Member::listed).collect();
+            let votes = running.len() + usize::from(voters().any(|member| member.id == us));
+            if !running.is_empty() && votes > voters().count() / 2 {
+                return Some(running.join(","));
             }
-            tokio::time::sleep(ask::RETRY_INTERVAL).await;
         }
-        false
-    };
-    tokio::time::timeout(timeout, search).await.unwrap_or(false)
+    }
+    None
 }

@@ -1,11 +1,12 @@
 //! How a member without data finds its cluster: by `--initial-cluster`, by DNS, by a discovery
-//! service, or by asking the running cluster to which it was added. Not here: members with data,
-//! since the data names their cluster; only a member with `--force-new-cluster` asks the others
-//! (`force`).
+//! service, or by asking the running cluster to which it was added. The data of any other member names
+//! its cluster. Such a member asks others only after a recovery (`force`), or if it is the only voter
+//! and its flags list other members (`listed`).
 
 mod addresses;
 pub(crate) mod ask;
 mod force;
+mod listed;
 mod registry;
 mod running;
 mod srv;
@@ -24,6 +25,8 @@ use futures_util::future::join_all;
 
 use self::addresses::{NameResolver, SystemResolver, resolver};
 use self::ask::Peers;
+pub use self::force::Removal;
+pub use self::listed::ListCheck;
 
 /// The timeout for asking the other initial members whether this member was bootstrapped before.
 const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,19 +89,18 @@ pub fn founder_identity(us: &Member, others: &[Member]) -> Identity {
     Identity { member: us.id, cluster: cluster_id(&founders) }
 }
 
-/// Refuses `--force-new-cluster` if one of the `others` is in this cluster and has a leader. It
-/// blocks for at most the request timeout.
+/// Refuses a recovery if the members that it removes still have a quorum together with this member. It blocks while
+/// they are asked.
 ///
 /// # Errors
-/// The text names the member that has a leader.
-pub fn check_no_leader(
+/// The text names those members.
+pub fn check_no_quorum(
     config: &Config,
     client: &etch_raft_transport::Client,
-    cluster: u64,
-    others: &[Member],
+    removal: &Removal<'_>,
     log: &Logger,
 ) -> anyhow::Result<()> {
-    block_on(|| force::check_no_leader(config, client, cluster, others, log))
+    block_on(|| force::check_no_quorum(config, client, removal, log))
 }
 
 fn block_on<T: Send, F: Future<Output = anyhow::Result<T>>>(
@@ -249,7 +251,9 @@ async fn check_never_bootstrapped(
     answers.iter().try_for_each(|running| check_not_added(us, running))?;
     let mut of_our_cluster = answers.iter().filter(|running| running.cluster == cluster);
     of_our_cluster.try_for_each(|running| check_not_removed(us, running))?;
-    if let Some(running) = answers.iter().find(|running| running.cluster != cluster) {
+    let mut of_other_clusters = answers.iter().filter(|running| running.cluster != cluster);
+    of_other_clusters.clone().try_for_each(check_not_alone)?;
+    if let Some(running) = of_other_clusters.next() {
         log_warn!(
             log,
             "a member of --initial-cluster belongs to another cluster, and the two will refuse each other. \
@@ -263,6 +267,21 @@ async fn check_never_bootstrapped(
         );
     }
     Ok(())
+}
+
+/// Fails if a listed member of another cluster serves alone. It would go on serving beside the new cluster.
+fn check_not_alone(running: &ask::RunningCluster) -> anyhow::Result<()> {
+    if !matches!(&running.members[..], [only] if only.has_run()) {
+        return Ok(());
+    }
+    Err(anyhow!(
+        "the members of --initial-cluster would serve as separate clusters: {} already runs as the only member of \
+         cluster {:x}, as after a start without settings. To keep its data, add this member there with `etchctl member \
+         add`, and start it with --initial-cluster-state=existing. To create a new cluster instead, stop that member, \
+         and give it a new data directory",
+        running.source_url,
+        running.cluster
+    ))
 }
 
 /// Fails if a running cluster has added this member with `MemberAdd`. An added member is matched by

@@ -223,25 +223,78 @@ fn a_join_waits_for_the_first_cluster_version() {
     assert!(found.is_ok(), "{found:?}");
 }
 
-#[test]
-fn a_new_cluster_is_forced_only_if_no_other_member_has_a_leader() {
-    fn is_refused(peers: &impl Peers) -> bool {
-        let config = config("c", THREE);
-        let others = &grown()[..2];
-        let log = Logger::discard();
-        run(force::check_no_leader(&config, peers, 7, others, &log)).is_err()
-    }
-    let with_leader = |cluster| FakePeers::default().with("http://b:1", cluster, &grown());
-    let without_leader = || {
-        let mut peers = with_leader(7);
-        peers.0.remove("http://b:1/downgrade/enabled");
-        peers
+/// Returns the members with these one-letter names. A capital letter is a learner.
+fn rows(names: &str) -> Vec<Member> {
+    let member = |letter: char| {
+        let name = letter.to_ascii_lowercase();
+        let id = u64::from(name) - u64::from('a') + 1;
+        let voter = row(id, &name.to_string(), &format!("http://{name}:1"));
+        Member { is_learner: letter != name, ..voter }
     };
-    assert!(is_refused(&with_leader(7)));
-    assert!(is_refused(&ChangingPeers(without_leader(), with_leader(7), OnceCell::new())));
-    assert!(!is_refused(&without_leader()));
-    assert!(!is_refused(&with_leader(8)), "another cluster has taken the address");
-    assert!(!is_refused(&FakePeers::default()));
+    names.chars().map(member).collect()
+}
+
+/// Returns peers among which the members `running` answer for a cluster with these members.
+fn answering(running: &str, cluster: u64, members: &[Member]) -> FakePeers {
+    let add = |peers: FakePeers, name| peers.with(&format!("http://{name}:1"), cluster, members);
+    running.chars().fold(FakePeers::default(), add)
+}
+
+#[test]
+fn a_recovery_is_refused_only_beside_a_quorum() {
+    let is_refused = |name, peers: &FakePeers| {
+        let removal = Removal {
+            identity: Identity { member: 1, cluster: 7 },
+            own_urls: &["http://a:1".into()],
+            urls: &["http://b:1".into(), "http://c:1".into()],
+            is_stored: false,
+        };
+        let config = config(name, THREE);
+        run(force::check_no_quorum(&config, peers, &removal, &Logger::discard())).is_err()
+    };
+    for (members, running, wanted) in [
+        ("abc", "", false),
+        ("abc", "b", true),
+        ("aBC", "bc", false),
+        ("abC", "c", false),
+        // This member has missed changes of the membership.
+        ("abcde", "b", false),
+        ("abcde", "be", true),
+        ("bcd", "b", false),
+        ("bcd", "bd", true),
+        ("Abc", "b", false),
+    ] {
+        let peers = answering(running, 7, &rows(members));
+        assert_eq!(is_refused("a", &peers), wanted, "{members} {running}");
+    }
+    assert!(!is_refused("a", &answering("bc", 8, &rows("abc"))), "another cluster");
+    assert!(!is_refused("copy", &answering("bc", 7, &rows("abc"))), "a copy");
+}
+
+#[test]
+fn a_founder_exits_only_beside_a_listed_member_that_has_served_alone() {
+    let beside = |members: &[Member]| search(&config("c", THREE), &answering("a", 7, members));
+    let why = beside(&rows("a")).expect_err("it serves alone");
+    assert!(why.contains("http://a:1 already runs as the only member of cluster 7"), "{why}");
+    assert!(beside(&[Member { client_urls: vec![], ..rows("a").remove(0) }]).is_ok());
+    assert!(beside(&rows("ad")).is_ok());
+}
+
+#[test]
+fn a_sole_voter_is_refused_only_beside_a_cluster_in_which_it_has_never_run() {
+    let is_refused = |stored, members: &[Member]| {
+        let (config, peers) = (config("a", THREE), answering("b", 7, members));
+        let (stored, names, log) = (rows(stored), Table::default(), Logger::discard());
+        run(listed::check(&config, &stored, (&peers, "/members"), &names, &log)).is_err()
+    };
+    let mut waiting = rows("abc");
+    waiting[0].client_urls.clear();
+    assert!(is_refused("a", &waiting));
+    assert!(is_refused("a", &rows("b")));
+    assert!(is_refused("a", &[row(1, "b", "http://a:1")]), "both have stored the same URL");
+    assert!(!is_refused("a", &rows("abc")));
+    assert!(!is_refused("a", &rows("a")), "the other member has applied its own removal");
+    assert!(!is_refused("aB", &[]), "its learner has no data yet");
 }
 
 #[test]

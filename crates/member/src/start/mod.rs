@@ -7,7 +7,7 @@ mod settings;
 
 use std::sync::Arc;
 
-use etch_config::Config;
+use etch_config::{Config, urls};
 use etch_disk::fs::Disk;
 use etch_disk::wal::WalError;
 use etch_os::logging::Logger;
@@ -19,7 +19,8 @@ pub use self::running::{Running, Stopped};
 pub use self::settings::{disk, recovery};
 use crate::cluster::founders;
 use crate::cluster::outsider::{self, SoleFounder};
-use crate::join::{self, Origin};
+pub use crate::join::ListCheck;
+use crate::join::{self, Origin, Removal};
 use crate::peers::{self, MemberDialer};
 pub use crate::start_error::{StartError, StartFailure};
 use crate::{damage, defrag, lease_times, report};
@@ -37,6 +38,8 @@ pub struct Startup<'a> {
     has_blank_log: bool,
     /// The members of the cluster that this one joins. It must answer them before it knows them from the log.
     remotes: Vec<MemberRow>,
+    /// The peer URLs of the members that a recovery has removed. They may be in the table until the log is applied.
+    removed_peers: Vec<String>,
 }
 
 impl<'a> Startup<'a> {
@@ -68,9 +71,27 @@ impl<'a> Startup<'a> {
         if !is_new || config.mode().joins_by_itself() {
             check_not_marked(&recovery, disk.as_ref())?;
         }
+        if recovery.force_new_cluster
+            && !is_new
+            && recovery.was_forced(disk.as_ref()).map_err(|e| e.to_string())?
+        {
+            recovery.force_new_cluster = false;
+            report::force_ignored(log);
+        }
         let dialer = peers::dialer(config, log)?;
         let has_blank_log = blank_log.is_some();
-        Ok(Self { config, log, disk, recovery, dialer, is_new, has_blank_log, remotes: Vec::new() })
+        let (remotes, removed_peers) = (Vec::new(), Vec::new());
+        Ok(Self {
+            config,
+            log,
+            disk,
+            recovery,
+            dialer,
+            is_new,
+            has_blank_log,
+            remotes,
+            removed_peers,
+        })
     }
 
     /// Continues with `config`, which may differ only in the advertised client URLs.
@@ -92,6 +113,7 @@ impl<'a> Startup<'a> {
         check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
     ) -> Result<Stopped<'a>, StartError> {
         let recovered = self.open(&check_alone)?;
+        self.check_recovery(&recovered)?;
         let recovery = &self.recovery;
         let log = self.log;
         report::recovered(&recovered, log);
@@ -143,17 +165,53 @@ impl<'a> Startup<'a> {
         } else if self.is_new {
             self.find_cluster(check_alone)?;
         }
-        let may_force = |identity: Identity, others: &[MemberRow]| {
-            let client = Client::new(self.dialer.clone());
-            join::check_no_leader(self.config, &client, identity.cluster, others, self.log)
+        let may_force = |identity: Identity, us: &MemberRow, others: &[MemberRow]| {
+            let urls: Vec<String> = others.iter().flat_map(|m| m.peer_urls.clone()).collect();
+            let own_urls = &us.peer_urls;
+            self.check_no_quorum(&Removal { identity, own_urls, urls: &urls, is_stored: false })
         };
         self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(e, &self.recovery))
+    }
+
+    /// Checks a recovery after which the member has not served yet, and records what this start has forced.
+    fn check_recovery(&mut self, recovered: &Recovered) -> anyhow::Result<()> {
+        let (recovery, disk) = (&self.recovery, self.disk.as_ref());
+        let removed_now = recovered.forced.as_ref().map_or(&[][..], |forced| &forced.removed);
+        recovery.save_removed_peers(disk, removed_now)?;
+        // A program that ignores the record may have added members since the recovery.
+        if recovered.is_sole_voter {
+            self.removed_peers = recovery.removed_peers(disk)?;
+        }
+        if removed_now.is_empty() {
+            let Recovered { identity, member, .. } = recovered;
+            let us = member.state.members().get(identity.member).cloned().unwrap_or_default();
+            let (own_urls, urls) = (&us.peer_urls, &self.removed_peers);
+            self.check_no_quorum(&Removal {
+                identity: *identity,
+                own_urls,
+                urls,
+                is_stored: true,
+            })?;
+        }
+        Ok(recovery.set_forced(disk, self.config.force_new_cluster)?)
+    }
+
+    fn check_no_quorum(&self, removal: &Removal<'_>) -> anyhow::Result<()> {
+        if removal.urls.is_empty() {
+            return Ok(());
+        }
+        join::check_no_quorum(self.config, &Client::new(self.dialer.clone()), removal, self.log)
     }
 
     fn find_cluster(
         &mut self,
         check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
+        if self.config.initial_cluster_state != "existing" {
+            let own = urls::strings(&self.config.initial_advertise_peer_urls);
+            let own = report::has_peer_url(self.config).then_some(&own[..]);
+            self.recovery.check_no_data_nearby(self.disk.as_ref(), own)?;
+        }
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {
                 // Check before creating the data directory, which would prevent joining an

@@ -32,6 +32,8 @@ use crate::{Member, damage, lease_times, scrubber};
 pub struct Stopped<'a> {
     /// The shared handle of the member.
     pub member: Arc<Member>,
+    /// Whether the member is the only voter of a cluster that existed before this start.
+    pub is_sole_voter: bool,
     config: &'a etch_config::Config,
     node: Node<Caller>,
     log_writer: LogWriter,
@@ -47,7 +49,7 @@ pub struct Running {
 
 impl<'a> Stopped<'a> {
     pub(super) fn new(startup: Startup<'a>, recovered: Recovered) -> Result<Self, StartError> {
-        let Recovered { identity, mut wal, backend, member, .. } = recovered;
+        let Recovered { identity, mut wal, backend, member, is_sole_voter, .. } = recovered;
         let config = startup.config;
         let log = startup.log;
         let us = identity.member;
@@ -79,11 +81,14 @@ impl<'a> Stopped<'a> {
             log: log.clone(),
             v2_warning: Once::new(),
         };
-        let Startup { dialer, remotes, recovery, .. } = startup;
+        let Startup { dialer, remotes, removed_peers, recovery, .. } = startup;
         let transport =
             Transport::new(settings::transport(config, identity), Arc::new(link), dialer.clone());
         for row in state.members().iter().filter(|row| row.id != us && config.mode().is_member()) {
-            transport.set_peer(row.id, row.peer_urls.clone());
+            // A recovered copy must not connect to the members of the original's cluster.
+            if !row.peer_urls.iter().any(|url| removed_peers.contains(url)) {
+                transport.set_peer(row.id, row.peer_urls.clone());
+            }
         }
         for row in remotes.into_iter().filter(|row| row.id != us) {
             transport.add_remote(row.id, row.peer_urls.clone());
@@ -140,13 +145,13 @@ impl<'a> Stopped<'a> {
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
         let backend = Arc::clone(&member.backend);
         let committer = Committer { member: us, backend, snapshots, max_snapshots: snap::KEEP };
-        Ok(Self { member, config, node, log_writer, committer, received })
+        Ok(Self { member, is_sole_voter, config, node, log_writer, committer, received })
     }
 
     /// Starts the threads. The outcomes of each network thread's calls go to its mailbox. The caller must run the
     /// returned tasks, and halt the member if this fails.
     pub fn run(self, mailboxes: &[Arc<Mailbox>]) -> anyhow::Result<(Running, ClusterTasks)> {
-        let Self { member, config, node, log_writer, committer, received } = self;
+        let Self { member, config, node, log_writer, committer, received, .. } = self;
         let compaction = config.auto_compaction()?;
         let (driver, threads) =
             spawn_threads(&member, config, node, log_writer, committer, mailboxes)?;

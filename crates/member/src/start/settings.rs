@@ -52,6 +52,7 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> anyhow::Result<Recover
         joins: None,
         may_create: config.mode().joins_by_itself() || config.initial_cluster_state != "existing",
         force_new_cluster: config.force_new_cluster,
+        may_drop_v2_content: config.may_drop_v2_content,
         memory,
         wal: wal::Options { keep_cached: config.archive.is_on(), ..wal::Options::default() },
         backend: backend::Options { checks, ..backend::Options::default() },

@@ -59,6 +59,7 @@ impl Recovery {
             has_v2_content: false,
             corrected: Vec::new(),
             forced: None,
+            is_sole_voter: false,
             founders: Vec::new(),
         })
     }

@@ -44,7 +44,8 @@ impl Recovery {
     /// authentication is on and `root` has that password.
     ///
     /// # Errors
-    /// [`RecoverError::Refused`] if the directory is not empty, or the snapshot is damaged or of a newer version.
+    /// [`RecoverError::Refused`] if the directory is not empty, or the snapshot is damaged or of a newer version. Without
+    /// a snapshot, also if [the member's data is nearby](Recovery::check_no_data_nearby).
     pub fn create_cluster(
         &self,
         disk: &Arc<dyn Disk>,
@@ -55,6 +56,9 @@ impl Recovery {
         if !self.is_empty(disk.as_ref()) {
             let why = format!("{} is not empty", self.member_dir().display());
             return Err(RecoverError::Refused(why));
+        }
+        if snapshot.is_none() {
+            self.check_no_data_nearby(disk.as_ref(), Some(&us.peer_urls))?;
         }
         let _lock = self.lock(disk.as_ref())?;
         self.remove_half_created(disk.as_ref())?;

@@ -101,7 +101,7 @@ impl Recovery {
 }
 
 /// A member's record, with the newest peer URLs: its addition or an update may be only in the log.
-fn record(id: u64, state: &State, entries: &[Entry]) -> Member {
+pub(super) fn record(id: u64, state: &State, entries: &[Entry]) -> Member {
     let unapplied = entries.iter().filter(|entry| entry.index() > state.index());
     let changes = unapplied.filter_map(conf_change).filter(|change| change.node_id() == id);
     let mut logged = changes.filter_map(|c| serde_json::from_slice::<Member>(c.context()).ok());

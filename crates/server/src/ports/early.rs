@@ -1,6 +1,7 @@
 //! Serves the peer ports during startup checks, before the member's threads run. Also runs the
-//! initial corruption check, in which members must answer each other's hash requests.
+//! checks in which members that start at the same time must answer each other.
 
+use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -14,7 +15,7 @@ use etch_config::Config;
 use etch_member::Member;
 use etch_member::cluster::corruption;
 use etch_member::cluster::routes::HASH;
-use etch_member::start::StartError;
+use etch_member::start::{ListCheck, StartError};
 use etch_os::tcp;
 use etch_rpc::stop::StopSignal;
 use etch_rpc::{Protocol, sniff};
@@ -37,6 +38,19 @@ const REQUEST_GRACE: Duration = Duration::from_secs(1);
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit of connections that are read concurrently. Others wait in the kernel's backlog.
 const CONNECTIONS_MAX: usize = 64;
+
+/// Runs the [`ListCheck`] of a member that is the only voter of its cluster.
+///
+/// # Errors
+/// Another member in the flags runs as a separate cluster.
+pub fn check_listed(
+    config: &Config,
+    member: &Member,
+    listeners: &[Arc<Listener>],
+) -> anyhow::Result<()> {
+    let Some(check) = ListCheck::new(config, member) else { return Ok(()) };
+    serve_during(check.run(), listeners, |request| ready(check.answer(request.uri())))?
+}
 
 /// Runs the initial corruption check, if it is on. Members that start at the same time wait for each other's hashes, so
 /// this one answers with its own meanwhile.

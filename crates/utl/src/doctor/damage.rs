@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use etch_disk::backend::Snapshot;
+use etch_disk::backend::{Checked, Snapshot};
 use etch_disk::fs::{Open, RealDisk};
 use etch_disk::wal;
 use etch_raft_node::restore::digest;
@@ -60,14 +60,14 @@ fn faults(read: impl FnOnce(&mut Findings<'_>)) -> (Option<String>, Option<Strin
     (damage.text(), leases.text())
 }
 
-/// Verifies all files, and adds findings for the damaged ones to `out`. Returns the number of
-/// database bytes in use, if known.
+/// Verifies all files, and adds findings for the damaged ones to `out`. Returns the counts of
+/// the database's pages, unless they are damaged.
 pub fn look(
     input: &Input,
     database: &Snapshot,
     targets: &[Target],
     out: &mut Vec<Finding>,
-) -> Option<u64> {
+) -> Option<Checked> {
     let mut read = None;
     let mut log = None;
     let mut log_faults = 0;
@@ -132,7 +132,7 @@ pub fn look(
     if let Input::Snapshot(path) = input {
         look_at_digest(path, targets, out);
     }
-    checked.map(|checked| checked.in_use)
+    checked
 }
 
 /// Returns the finding for damage before `first`, the oldest WAL segment that a start needs.

@@ -1,5 +1,6 @@
 //! Checks whether the settings lead the target to the examined data directory. A server that looks
-//! in another directory finds no data, and creates an empty cluster without authentication.
+//! in another directory finds no data, and creates an empty cluster without authentication. etch
+//! refuses to do so if the data is one level above or below that directory.
 
 use std::fs;
 use std::path::Path;
@@ -66,7 +67,17 @@ fn data_dir(settings: &Settings, dir: &Path, targets: &[Target]) -> Finding {
         let text = "starts empty or with other data, unless that path leads to this data";
         (!is_same(&setting.value, dir)).then_some((Severity::Warning, text))
     };
-    Finding::new("data-dir", what, action).on(targets, |_| effect)
+    Finding::new("data-dir", what, action).on(targets, |target| {
+        beside(&setting.value, dir, target)
+            .or(effect.map(|(severity, text)| (severity, text.into())))
+    })
+}
+
+/// Returns the effect on etch of the data directory `path`, if `dir` is directly above or below it.
+fn beside(path: &str, dir: &Path, target: Target) -> Option<(Severity, String)> {
+    let is_beside = dir.parent() == Some(Path::new(path)) || Path::new(path).parent() == Some(dir);
+    let text = format!("refuses to create an empty cluster in {path}, beside this data");
+    (is_beside && target == Target::Etch).then_some((Severity::Error, text))
 }
 
 /// Returns the effect of settings without a data directory, unless the default is `dir`.
@@ -83,7 +94,8 @@ fn without_setting(settings: &Settings, dir: &Path, target: Target) -> Option<(S
     } else {
         (Severity::Warning, "/var/lib/etcd/default", "the default of Debian's service")
     };
-    (!is_same(default, dir)).then(|| (severity, format!("starts empty in {default}, {origin}")))
+    let starts_empty = (severity, format!("starts empty in {default}, {origin}"));
+    beside(default, dir, target).or((!is_same(default, dir)).then_some(starts_empty))
 }
 
 /// Returns whether `path` names the canonical directory `dir`. The server's working directory is
@@ -116,14 +128,16 @@ mod tests {
 
     #[test]
     fn settings_that_lead_to_another_directory_are_reported() {
-        use Severity::{Note, Warning};
+        use Severity::{Error, Note, Warning};
         use Target::{Etcd, Etch};
         for (text, dir, target, severity) in [
             ("ETCD_NAME=m1", "/var/lib/etcd", Etcd(5), Some(Warning)),
             ("# only comments", "/var/lib/etcd", Etcd(5), Some(Warning)),
             ("ETCD_NAME=m1", "/var/lib/etcd", Etch, None),
             ("ETCD_NAME=m1", "/var/lib/etcd/default", Etcd(5), None),
-            ("ETCD_NAME=m1", "/var/lib/etcd/default", Etch, Some(Warning)),
+            ("ETCD_NAME=m1", "/var/lib/etcd/default", Etch, Some(Error)),
+            ("ETCD_DATA_DIR=/srv/a/b", "/srv/a", Etch, Some(Error)),
+            ("ETCD_DATA_DIR=/srv/b", "/srv/a", Etch, Some(Warning)),
             ("ETCD_DATA_DIR=/srv/a/", "/srv/a", Etcd(5), None),
             ("ETCD_DATA_DIR=/a", "/srv/a", Etcd(5), Some(Warning)),
             ("ETCD_DATA_DIR=./a", "/srv/a", Etcd(5), None),

@@ -215,20 +215,24 @@ fn dangerous(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     let rows = [
         (
             "force-new-cluster",
-            "removes all other members at each start",
+            [
+                "removes all other members at each start",
+                "removes all other members, unless its previous start had this flag too",
+            ],
             "remove it, unless the cluster has lost its majority and this member must continue alone",
         ),
         (
             "unsafe-no-fsync",
-            "loses acknowledged writes, or all data, when the machine stops",
+            ["loses acknowledged writes, or all data, when the machine stops"; 2],
             "remove it, unless the data is for tests",
         ),
     ];
-    for (name, effect, action) in rows {
+    for (name, [of_etcd, of_etch], action) in rows {
         let last = settings.list.iter().rev().find(|s| s.name == name);
         let Some(setting) = last.filter(|s| s.is_on()) else { continue };
         let finding = Finding::new(name, setting.place(), action);
-        out.push(finding.on(targets, |_| Some((Severity::Warning, effect))));
+        let effect = |target| if target == Target::Etch { of_etch } else { of_etcd };
+        out.push(finding.on(targets, |target| Some((Severity::Warning, effect(target)))));
     }
 }
 

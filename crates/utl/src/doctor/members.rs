@@ -1,6 +1,8 @@
 //! Checks the membership for lost promotions, removed members that would reappear, learners that
 //! were never promoted, and members that never started.
 
+use std::collections::BTreeSet;
+
 use etch_state::configuration::Difference;
 use etch_state::members::{Member, Members};
 
@@ -55,6 +57,7 @@ pub fn look(
     if !unstarted.is_empty() {
         out.push(unstarted_members(&unstarted, &data.members, targets));
     }
+    out.extend(separate_cluster(&data.members, settings, targets));
     let urls = data.members.iter().flat_map(|m| &m.peer_urls);
     for why in urls.filter_map(|url| etch_net::peer_urls::check_for_etcd(url).err()) {
         let finding =
@@ -64,6 +67,26 @@ pub fn look(
                 .then_some((Severity::Error, "panics when it connects to that member"))
         }));
     }
+}
+
+/// Returns the finding for a cluster of one whose settings list other members, which it has never had.
+fn separate_cluster(members: &Members, settings: &Settings, targets: &[Target]) -> Option<Finding> {
+    let list = settings.find("initial-cluster")?;
+    let names: BTreeSet<&str> = etch_net::ListEntry::split(&list.value).map(|e| e.name).collect();
+    if names.len() < 2 || members.len() != 1 || members.removed().next().is_some() {
+        return None;
+    }
+    let what =
+        format!("the data is a cluster of one member, but {} lists {}", list.place(), names.len());
+    let action = "after a restore, repeat it with --name and --initial-cluster. Otherwise start only this member, and add \
+         the others with `member add`, or correct the list";
+    Some(Finding::new("separate-cluster", what, action).on(targets, |target| {
+        let effect = match target {
+            Target::Etch => "does not start while another listed member runs as another cluster",
+            Target::Etcd(_) => "serves as a separate cluster",
+        };
+        Some((Severity::Warning, effect))
+    }))
 }
 
 /// Formats members as `ID (name)`, using the peer URL if a member has no name.

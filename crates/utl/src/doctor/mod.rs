@@ -172,7 +172,8 @@ impl Doctor<'_> {
         data_dir::look(&self.settings, input, self.path, &targets, &mut out);
         match &opened {
             Ok((database, data)) => {
-                let in_use = damage::look(input, database, &targets, &mut out);
+                let checked = damage::look(input, database, &targets, &mut out);
+                let in_use = checked.as_ref().map(|checked| checked.in_use);
                 storage::look(
                     data,
                     in_use.unwrap_or(data.size),
@@ -180,7 +181,9 @@ impl Doctor<'_> {
                     &targets,
                     &mut out,
                 );
-                self.judge(input, data, &targets, &mut out)?;
+                // Only etch writes checksums.
+                let has_run_etch = checked.is_some_and(|it| it.bare_nodes < it.nodes);
+                self.judge(input, data, has_run_etch, &targets, &mut out)?;
             }
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
                 return Err(Failure::new(exit::ERROR, e.to_string()));
@@ -200,6 +203,7 @@ impl Doctor<'_> {
         &self,
         input: &Input,
         data: &Data,
+        has_run_etch: bool,
         targets: &[Target],
         out: &mut Vec<Finding>,
     ) -> Result<(), Failure> {
@@ -216,6 +220,9 @@ impl Doctor<'_> {
         };
         versions::look(data, log.as_ref(), targets, out);
         if let Some(log) = &log {
+            let stage = self.settings.get("v2-deprecation");
+            let may_drop = has_run_etch || stage.is_some_and(etch_config::may_drop_v2_content);
+            versions::old_requests(log, may_drop, targets, out);
             damage::missing(wal, log, targets, out);
             members::look(data, log, &self.settings, targets, out);
         }

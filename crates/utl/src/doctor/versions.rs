@@ -27,7 +27,6 @@ pub fn look(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Fi
     }
     if let Some(log) = log {
         out.extend(pending_change(data, log, targets));
-        old_requests(log, targets, out);
     }
 }
 
@@ -97,8 +96,8 @@ fn stricter_auth(written: Version, targets: &[Target]) -> Finding {
 }
 
 /// Reports v2 data and v2 requests. etcd 3.6 removed the v2 API, but members of 3.5 and older
-/// publish their names through v2 requests.
-fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
+/// publish their names through v2 requests. `may_drop` says whether etch starts on v2 data.
+pub fn old_requests(log: &Log, may_drop: bool, targets: &[Target], out: &mut Vec<Finding>) {
     let (any, by_client) = log.summary.old_requests();
     let index = |position: u64| log.start.note.index() + position + 1;
     if log.start.has_v2_content || by_client.is_some() {
@@ -121,7 +120,11 @@ fn old_requests(log: &Log, targets: &[Target], out: &mut Vec<Finding>) {
         let finding = Finding::new("v2-data", what, action).repairable();
         let has_content = log.start.has_v2_content || log.summary.old_write().is_some();
         out.push(finding.on(targets, |target| match target {
-            Target::Etch if has_content => Some((Severity::Warning, "drops them")),
+            Target::Etch if has_content && may_drop => Some((Severity::Warning, "drops them")),
+            Target::Etch if has_content => Some((
+                Severity::Error,
+                "does not start, unless --v2-deprecation=write-only-drop-data permits it to drop them",
+            )),
             Target::Etch => Some((Severity::Note, "leaves them out")),
             Target::Etcd(..=5) => {
                 Some((Severity::Note, "is the last release that serves the v2 data"))

@@ -1,0 +1,74 @@
+//! The files in `member` through which one recovery from a lost quorum affects later starts. etcd
+//! ignores them.
+
+use std::io;
+use std::path::Path;
+
+use etch_disk::fs::{Disk, Open, absent_as_none, read_all};
+use etch_state::members::Member;
+
+use super::directory::exists;
+use super::error::at;
+use super::{RecoverError, Recovery};
+
+/// An empty file that exists from a start with `--force-new-cluster` until a start without that flag.
+const FORCED: &str = "forced";
+/// Lists the peer URLs of the members that a recovery has removed, until the member has served.
+const REMOVED_PEERS: &str = "removed-peers";
+
+impl Recovery {
+    /// Whether the previous start had `--force-new-cluster`.
+    pub fn was_forced(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        exists(disk, &self.member_dir().join(FORCED))
+    }
+
+    /// Durably records whether this start has `--force-new-cluster`.
+    pub fn set_forced(&self, disk: &dyn Disk, is_forced: bool) -> Result<(), RecoverError> {
+        if is_forced == self.was_forced(disk)? {
+            return Ok(());
+        }
+        let path = self.member_dir().join(FORCED);
+        replace(disk, &path, is_forced.then_some("")).map_err(at(&path))
+    }
+
+    /// Returns the peer URLs of the members that a recovery has removed, if the member has not served since.
+    pub fn removed_peers(&self, disk: &dyn Disk) -> Result<Vec<String>, RecoverError> {
+        let path = self.member_dir().join(REMOVED_PEERS);
+        let bytes = disk.open(&path, Open::Read).and_then(|file| read_all(file.as_ref()));
+        let bytes = absent_as_none(bytes).map_err(at(&path))?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect())
+    }
+
+    /// Durably records the members that a recovery has removed, so that the next start can ask them whether they still
+    /// have a quorum. A repeated recovery removes no member, and keeps the record of the first recovery.
+    pub fn save_removed_peers(
+        &self,
+        disk: &dyn Disk,
+        removed: &[Member],
+    ) -> Result<(), RecoverError> {
+        let urls: Vec<&str> =
+            removed.iter().flat_map(|member| &member.peer_urls).map(String::as_str).collect();
+        if urls.is_empty() {
+            return Ok(());
+        }
+        let path = self.member_dir().join(REMOVED_PEERS);
+        replace(disk, &path, Some(&(urls.join("\n") + "\n"))).map_err(at(&path))
+    }
+}
+
+/// Deletes the record of [`Recovery::save_removed_peers`] from the directory `member_dir`, if there is one.
+pub fn forget_removed_peers(disk: &dyn Disk, member_dir: &Path) -> Result<(), RecoverError> {
+    let path = member_dir.join(REMOVED_PEERS);
+    if exists(disk, &path)? { replace(disk, &path, None).map_err(at(&path)) } else { Ok(()) }
+}
+
+/// Durably gives a file this content, or deletes the file.
+fn replace(disk: &dyn Disk, path: &Path, content: Option<&str>) -> io::Result<()> {
+    absent_as_none(disk.remove(path))?;
+    if let Some(content) = content {
+        let file = disk.open(path, Open::Create)?;
+        file.write_at(content.as_bytes(), 0)?;
+        file.sync()?;
+    }
+    disk.sync_dir(crate::restore::parent(path))
+}
