@@ -22,8 +22,8 @@ starts as a cluster of one, with its usual settings. Use this if half of the mem
 The command raises the revision and compacts the history, because clients may have seen revisions that this member lacks.
 That needs undamaged data, and room for a copy of the database.
 
-It cannot be undone: copy the directory first. The other members are not asked. Stop them, and never start them with
-their old data again.
+It cannot be undone: copy the directory first. Stop the other members, and never start them with their old data again.
+The first start of this member is refused if enough of them still run to form a majority with it.
 ";
 
 /// Defines the `recover` command.
@@ -67,11 +67,15 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         ..Recovery::new(&wal_dir, &snap_dir)
     };
     let result = match matches.is_on("raise-revision") {
-        true => recover_and_raise(dir, recovery, matches).map_err(cannot_raise),
-        false => force(recovery),
+        true => recover_and_raise(dir, recovery.clone(), matches).map_err(cannot_raise),
+        false => force(recovery.clone()),
     };
+    let result = result.and_then(|outcome| {
+        recovery.save_removed_peers(files::disk().as_ref(), &outcome.1.removed).map_err(failed)?;
+        Ok(outcome)
+    });
     // A failed recovery may have left new files too.
-    let owned = [wal_dir, snap_dir].iter().try_for_each(|dir| {
+    let owned = [wal_dir, snap_dir, dir.join("member")].iter().try_for_each(|dir| {
         keep_owner(dir).map_err(|why| failed(go::io_error("chown", dir, &why)))
     });
     let (identity, forced, revision) = result?;
