@@ -2,17 +2,15 @@
 
 use std::borrow::Cow;
 
-use x509_parser::asn1_rs::{Oid, Tag, oid};
+use x509_parser::asn1_rs::Tag;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{
     FromDer, GeneralName, NameConstraints, X509Certificate, X509Name, X509Version,
 };
 
 use crate::constraints;
+use crate::policies::Policies;
 use crate::signature::{Algorithms, Signature};
-
-/// The policy `anyPolicy` of RFC 5280.
-const ANY_POLICY: Oid<'static> = oid!(2.5.29.32.0);
 
 /// Why a certificate cannot be parsed or is revoked, with the message of Go or etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,13 +116,8 @@ pub(crate) struct Certificate<'a> {
     pub purposes: Option<Purposes>,
     /// The name constraints on the certificates that this CA issues.
     pub constraints: Option<NameConstraints<'a>>,
-    /// The value `requireExplicitPolicy` of the extension `policyConstraints`. A chain that has
-    /// at least this many certificates below this one requires an explicit policy.
-    pub explicit_policy_after: Option<u32>,
-    /// Whether `policyConstraints`, `policyMappings` or `inhibitAnyPolicy` is critical.
-    pub has_critical_policy: bool,
-    /// Whether `policyMappings` maps from or to `anyPolicy`, which RFC 5280 forbids.
-    pub maps_any_policy: bool,
+    /// The policy extensions.
+    pub policies: Policies,
     /// Whether the certificate has an unsupported critical extension.
     pub has_unknown_critical: bool,
     signature: Signature<'a>,
@@ -170,9 +163,7 @@ impl<'a> Certificate<'a> {
             path_length: None,
             purposes: None,
             constraints: None,
-            explicit_policy_after: None,
-            has_critical_policy: false,
-            maps_any_policy: false,
+            policies: Policies::default(),
             has_unknown_critical: false,
             signature: Signature::of(der).ok_or(X509Error::MalformedSignature)?,
         };
@@ -212,24 +203,25 @@ impl<'a> Certificate<'a> {
                         extension.critical && !constraints::are_known(constraints);
                     self.constraints = Some(constraints.clone());
                 }
+                ParsedExtension::CertificatePolicies(policies) => {
+                    let ids = policies.iter().map(|policy| policy.policy_id.as_bytes().to_vec());
+                    self.policies.asserted = ids.collect();
+                }
                 ParsedExtension::PolicyConstraints(constraints) => {
-                    self.explicit_policy_after = constraints.require_explicit_policy;
-                    self.has_critical_policy |= extension.critical;
+                    self.policies.require_explicit = constraints.require_explicit_policy;
+                    self.policies.inhibit_mapping = constraints.inhibit_policy_mapping;
                 }
                 ParsedExtension::PolicyMappings(policies) => {
-                    self.has_critical_policy |= extension.critical;
-                    self.maps_any_policy = policies.mappings.iter().any(|mapping| {
-                        mapping.issuer_domain_policy == ANY_POLICY
-                            || mapping.subject_domain_policy == ANY_POLICY
+                    let pairs = policies.mappings.iter().map(|pair| {
+                        let from = pair.issuer_domain_policy.as_bytes().to_vec();
+                        (from, pair.subject_domain_policy.as_bytes().to_vec())
                     });
-                    self.has_unknown_critical |= extension.critical && self.maps_any_policy;
+                    self.policies.mappings = pairs.collect();
                 }
-                ParsedExtension::InhibitAnyPolicy(_) => {
-                    self.has_critical_policy |= extension.critical
+                ParsedExtension::InhibitAnyPolicy(inhibit) => {
+                    self.policies.inhibit_any = Some(inhibit.skip_certs);
                 }
-                // Policies matter only in a chain that requires an explicit policy, which is refused.
-                ParsedExtension::CertificatePolicies(_)
-                | ParsedExtension::CRLDistributionPoints(_) => {}
+                ParsedExtension::CRLDistributionPoints(_) => {}
                 ParsedExtension::ParseError { .. } => {
                     return Err(X509Error::MalformedExtension(extension.oid.to_string()));
                 }

@@ -11,6 +11,7 @@ use rustls::{CertificateError, DistinguishedName};
 use crate::anchors::Anchor;
 use crate::certificate::{Authority, Certificate, X509Error};
 use crate::constraints;
+use crate::policies;
 use crate::reasons::invalid;
 use crate::signature::Algorithms;
 
@@ -189,30 +190,14 @@ impl<'s> Search<'s> {
         Ok(())
     }
 
-    /// Checks the extended key usages, policy constraints and name constraints of a complete chain.
+    /// Checks the extended key usages, policies and name constraints of a complete chain.
     fn check_whole(
         &self,
         chain: &[&Certificate<'_>],
         root: &Certificate<'_>,
     ) -> Result<(), CertificateError> {
         check_purpose(chain.iter().copied().chain([root]), self.purpose)?;
-        // A chain without a critical policy extension has always been accepted, whatever it requires.
-        let is_strict = chain.iter().copied().chain([root]).any(|cert| cert.has_critical_policy);
-        for (below, cert) in chain.iter().copied().chain([root]).enumerate() {
-            if is_strict && cert.explicit_policy_after.is_some_and(|after| below >= after as usize)
-            {
-                return Err(invalid(format!(
-                    "the extension policyConstraints of {:?} sets requireExplicitPolicy, which is not supported",
-                    Anchor::of(cert).name()
-                )));
-            }
-            if is_strict && cert.maps_any_policy {
-                let name = Anchor::of(cert).name();
-                return Err(invalid(format!(
-                    "the extension policyMappings of {name:?} maps anyPolicy"
-                )));
-            }
-        }
+        policies::check(chain).map_err(|why| invalid(why.to_string()))?;
         let authorities = chain.iter().copied().skip(1).chain([root]).enumerate();
         for (below, authority) in authorities {
             let Some(limits) = &authority.constraints else { continue };

@@ -51,6 +51,7 @@ mod names;
 mod options;
 mod own_trust;
 mod pem_text;
+mod policies;
 mod reasons;
 mod san;
 mod self_signed;
