@@ -294,12 +294,13 @@ func TestTLSReload(t *testing.T) {
 	sees(second.serial.String())
 
 	before := len(s.rejections("client"))
-	ca.revoke(t, ann.serial)
-	if _, err := shown(ann); err == nil {
+	bob := ca.sign(t, "bob", nil)
+	ca.revoke(t, bob.serial)
+	if _, err := shown(bob); err == nil {
 		t.Error("a revoked certificate is let in")
 	}
 	s.rejectedFor(t, "revoked", before)
-	// Who was let in before stays, as in etcd.
+	// The connections of other certificates stay open.
 	change()
 	ca.revoke(t)
 	sees(second.serial.String())

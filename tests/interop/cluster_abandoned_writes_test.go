@@ -83,7 +83,7 @@ func TestLostDeletionOfAWaiterIsNotRepeatedBesideEtcd(t *testing.T) {
 	for leader, want := range map[string]int64{"etcd": 3, "etch": 1} {
 		t.Run(leader, func(t *testing.T) {
 			t.Parallel()
-			c := runCluster(t, []string{leader, "etch", "etch"}, sourceFlags...)
+			c := runMixedSources(t, []string{leader, "etch", "etch"}, sourceFlags...)
 			c.lead(t, 0)
 			client, through := c.clientExcept(t, 0), []*Server{c.members[2], startReplica(t, "replica", c.peers[1:2]).Server}
 			putValue(t, client, "job/holder", "")

@@ -189,6 +189,9 @@ func (d *drill) loseQuorum(isFormerLeader bool) (survivor int) {
 			s.Env = variables
 		}
 	}
+	for _, s := range d.members {
+		s.Env = append(slices.Clip(s.Env), anyPeer)
+	}
 	d.launch(t, d.places()...)
 	d.replica, d.hasReplica = startReplica(t, "r", d.peers), true
 	survivor = d.leader(t)

@@ -41,7 +41,7 @@ func TestManyRenewalsThroughAFollowerAndItsReplica(t *testing.T) {
 	t.Parallel()
 	for _, leader := range []string{"etch", "etcd"} {
 		t.Run(leader, func(t *testing.T) {
-			c := runCluster(t, []string{leader, "etch", "etch"})
+			c := runMixedSources(t, []string{leader, "etch", "etch"})
 			c.lead(t, 0)
 			renewsInOrder(t, c.members[1], 100)
 			renewsInOrder(t, startReplica(t, "replica", c.peers[1:2]).Server, 200)

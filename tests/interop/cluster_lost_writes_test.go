@@ -52,7 +52,7 @@ func TestWriteLostWithTheLeaderIsProposedAgain(t *testing.T) {
 	for _, leader := range []string{"etch", "etcd"} {
 		t.Run(leader, func(t *testing.T) {
 			t.Parallel()
-			c := runCluster(t, []string{leader, "etch", "etch"}, sourceFlags...)
+			c := runMixedSources(t, []string{leader, "etch", "etch"}, sourceFlags...)
 			c.lead(t, 0)
 			replica := startReplica(t, "replica", c.peers[1:2])
 			through := map[string]*Server{

@@ -38,7 +38,7 @@ func endpointsFlag(machines ...*netMachine) string {
 
 // startServer starts the machine's server, with a data directory.
 func (m *netMachine) startServer(program string, words ...string) {
-	m.server = m.launch(&Server{Program: program, Own: append(words, "--data-dir="+filepath.Join(m.t.TempDir(), "data"))})
+	m.server = m.launch(&Server{Program: program, Env: []string{anyPeer}, Own: append(words, "--data-dir="+filepath.Join(m.t.TempDir(), "data"))})
 	m.t.Cleanup(func() {
 		if m.t.Failed() {
 			m.t.Logf("the log of %s:\n%s", m.address, m.server.Log.Tail())

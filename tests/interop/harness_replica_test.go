@@ -24,9 +24,23 @@ func freeURL(t testing.TB) string { return fmt.Sprint("http://127.0.0.1:", freeP
 // sourceFlags keep replicas with their source on a machine that stalls.
 var sourceFlags = []string{"--election-timeout=4000", "--bcrypt-cost=4"}
 
-// newSources prepares a cluster of n members.
+// anyPeer makes a source accept replicas that have neither a certificate nor a password. etcd ignores the variable.
+const anyPeer = "ETCD_REPLICA_FEED=any-peer"
+
+// newSources prepares a cluster of n members that accept any replica.
 func newSources(t testing.TB, n int, flags ...string) *cluster {
-	return newCluster(t, slices.Repeat([]string{"etch"}, n), slices.Concat(sourceFlags, flags)...)
+	return newCluster(t, slices.Repeat([]string{"etch"}, n), slices.Concat(sourceFlags, []string{"--replica-feed=any-peer"}, flags)...)
+}
+
+// runMixedSources starts a cluster with a member of each program. The etch members accept any replica.
+func runMixedSources(t testing.TB, programs []string, flags ...string) *cluster {
+	t.Helper()
+	c := newCluster(t, programs, flags...)
+	for _, s := range c.members {
+		s.Env = append(s.Env, anyPeer)
+	}
+	c.start(t)
+	return c
 }
 
 func runSources(t testing.TB, n int, flags ...string) *cluster {
@@ -40,7 +54,7 @@ func newReplica(t testing.TB, name string, sources []string, flags ...string) re
 	r := readReplica{newServer(t, "etch"), freeURL(t)}
 	r.Own = append([]string{
 		"--name=" + name, "--data-dir=" + r.Dir, "--replica-of=" + strings.Join(sources, ","), "--listen-peer-urls=" + r.feed,
-		"--listen-client-urls=http://" + r.own(), "--advertise-client-urls=http://" + r.own(), "--bcrypt-cost=4",
+		"--listen-client-urls=http://" + r.own(), "--advertise-client-urls=http://" + r.own(), "--bcrypt-cost=4", "--replica-feed=any-peer",
 	}, flags...)
 	t.Cleanup(func() {
 		if r.Log != nil && (t.Failed() || r.Log.of("panicked") > 0) {
@@ -68,7 +82,7 @@ func (s *Server) becomeReplica(t testing.TB, programs []string) {
 		listen = source.Member[1] + "," + feed
 	}
 	certificate := newAuthority(t, "peers").peerFlags(t, "peer")
-	source.Member = slices.Concat(source.Member, certificate, []string{listen})
+	source.Member = slices.Concat(source.Member, certificate, []string{listen, "--peer-cert-allowed-cn=peer"})
 	s.Member = append(certificate, "--replica-of="+feed, fmt.Sprint("--listen-peer-urls=https://127.0.0.1:", freePort(t)))
 	s.others, source.others = append(source.others, source), nil
 }

@@ -203,7 +203,7 @@ func TestReplicaTakesANewCopy(t *testing.T) {
 // The replica has a write that the only surviving member has missed.
 func TestReplicaInARecovery(t *testing.T) {
 	t.Parallel()
-	c := runAutoCluster(t, 3)
+	c := runAutoCluster(t, 3, "--replica-feed=any-peer")
 	r := startReplica(t, "r", c.peers)
 	c.members[0].Stop(t, syscall.SIGTERM)
 	revision := putValue(t, newClient(t, r.Server), "key", "latest")

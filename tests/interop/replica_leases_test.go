@@ -25,7 +25,7 @@ func TestReplicaRenewsInBatchesUnderAnyLeader(t *testing.T) {
 	for _, leader := range []string{"etch", "etcd"} {
 		t.Run(leader, func(t *testing.T) {
 			t.Parallel()
-			c := runCluster(t, []string{leader, "etch"}, sourceFlags...)
+			c := runMixedSources(t, []string{leader, "etch"}, sourceFlags...)
 			c.lead(t, 0)
 			leases := pb.NewLeaseClient(dial(t, c.members[0]))
 			for id := range int64(3) {

@@ -33,7 +33,7 @@ func TestReplicaRestartsAfterADisaster(t *testing.T) {
 	r := startReplica(t, "r", c.peers)
 	revision := putValue(t, newClient(t, r.Server), "key", "latest")
 	c.members[0].Stop(t, syscall.SIGKILL)
-	standby := newAutoCluster(t, 1)
+	standby := newAutoCluster(t, 1, "--replica-feed=any-peer")
 	r.setFlag("replica-of", standby.peers[0])
 	restart := func(signal syscall.Signal) []byte {
 		r.Stop(t, signal)

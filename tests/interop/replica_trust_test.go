@@ -100,7 +100,9 @@ func TestReplicaWithAPassword(t *testing.T) {
 func TestReplicaWithACertificate(t *testing.T) {
 	t.Parallel()
 	peers, clients := newAuthority(t, "peers"), newAuthority(t, "clients")
-	c := newSecureCluster(t, []string{"etch"}, func(int) []string { return append(peers.peerFlags(t, "member"), sourceFlags...) })
+	c := newSecureCluster(t, []string{"etch"}, func(int) []string {
+		return slices.Concat(peers.peerFlags(t, "member"), sourceFlags, []string{"--peer-cert-allowed-cn=member,replica"})
+	})
 	c.start(t)
 	admin := connect(t, c.members[0])
 	admin.addUser(t, "", "ann", onlyOwnKey)
@@ -146,7 +148,7 @@ func TestReplicaWithACertificate(t *testing.T) {
 // Users and members have certificates of one CA.
 func TestReplicaWithTheCertificateOfAUser(t *testing.T) {
 	t.Parallel()
-	const cause = "certificates of the same CA"
+	const cause = "a peer certificate with an allowed name"
 	ca := newAuthority(t, "ca")
 	member, user := ca.peerFlags(t, "member"), ca.peerFlags(t, "shop")
 	forClients := ca.mutual(ca.sign(t, "server", nil))
@@ -158,6 +160,7 @@ func TestReplicaWithTheCertificateOfAUser(t *testing.T) {
 	}
 	launch := func(t *testing.T, name string, sources, certificate []string) readReplica {
 		r := newReplica(t, name, sources, certificate...)
+		r.setFlag("replica-feed", "auto")
 		r.feed = fmt.Sprint("https://127.0.0.1:", freePort(t))
 		r.setFlag("listen-peer-urls", r.feed)
 		r.Launch(t)
@@ -173,13 +176,13 @@ func TestReplicaWithTheCertificateOfAUser(t *testing.T) {
 			t.Parallel()
 			parent := launch(t, "parent", source(t, flag).peers, member)
 			fine(t, parent.awaitReady())
-			// The parent has no TLS settings for clients, and knows of the users' CA only from its source.
+			// The parent has no allowed names of its own.
 			launch(t, "shop", []string{parent.feed}, user).isRefused(t, parent.Server, cause)
 		})
 	}
 }
 
-// An observer does not know which CA the voters trust for users, so it assumes the CA of the peers.
+// A certificate of the peers' CA that has no allowed name may be a user's, so the replica also needs root's password.
 func TestReplicaOfAnObserverWithTheCertificateOfAUser(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "ca")
@@ -199,12 +202,41 @@ func TestReplicaOfAnObserverWithTheCertificateOfAUser(t *testing.T) {
 	r := newReplica(t, "shop", c.peers[o.at:], ca.peerFlags(t, "shop")...)
 	r.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
 	r.Launch(t)
-	r.isRefused(t, o.us, "certificates of the same CA")
+	r.isRefused(t, o.us, "needs root's password")
+
+	c = newSecureCluster(t, []string{"etch"}, func(int) []string { return slices.Concat(member, sourceFlags) })
+	c.start(t)
+	connect(t, c.members[0]).enableAuth(t)
+	r = newReplica(t, "r", c.peers, append(ca.peerFlags(t, "r"), "--auto-join-password-file="+file(t, t.TempDir(), "password", "root"))...)
+	r.setFlag("listen-peer-urls", fmt.Sprint("https://127.0.0.1:", freePort(t)))
+	r.Start(t)
+}
+
+// A firewall may protect only the client port, so the default accepts no replica that proves nothing.
+func TestReplicaWithoutEvidence(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	right, wrong := "--auto-join-password-file="+file(t, dir, "right", "root"), "--auto-join-password-file="+file(t, dir, "wrong", "guess")
+	isRefused := func(c *cluster, name, cause string, flags ...string) {
+		r := newReplica(t, name, c.peers, flags...)
+		r.Launch(t)
+		r.isRefused(t, c.members[0], cause)
+	}
+	plain := runCluster(t, []string{"etch"}, sourceFlags...)
+	isRefused(plain, "nothing", "the source needs --replica-feed=any-peer")
+	isRefused(plain, "unknown", "the source needs --replica-feed=any-peer", right)
+
+	// While authentication is off, a source with a password file compares the password with that file.
+	parent := startReplica(t, "parent", runSources(t, 1).peers, right, "--replica-feed=auto")
+	below := &cluster{members: []*Server{parent.Server}, peers: []string{parent.feed}}
+	isRefused(below, "without", "does not have root's password")
+	isRefused(below, "wrong", "does not have root's password", wrong)
+	startReplica(t, "right", below.peers, right)
 }
 
 func TestReplicaFeedIsOff(t *testing.T) {
 	t.Parallel()
-	c := newSources(t, 1)
+	c := newCluster(t, []string{"etch"})
 	source := c.members[0]
 	source.Env = []string{"ETCD_REPLICA_FEED=false"}
 	endsWith(t, source, "ETCD_REPLICA_FEED")

@@ -110,6 +110,8 @@ impl Acceptor {
         };
         let server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
         let refused = Refused { server_name, ..refused };
+        // Wait for the files first, so that a slow volume does not hold up a turn.
+        let loaded = self.files.fresh().await;
         let turn = limiter.first_turn().await;
         // Do no cryptography for a client that has left meanwhile. After 250 ms, a gRPC client also
         // tries its next endpoint, and closes the slower connection.
@@ -117,7 +119,6 @@ impl Acceptor {
             Ok(byte) => byte,
             Err(error) => return Err(refused.by_io(&error)),
         };
-        let loaded = self.current();
         // This call already computes the key exchange and the server's signature.
         let accept = start.into_stream_with(Arc::clone(&loaded.config), |connection| {
             if let Some(byte) = next_byte {
@@ -141,7 +142,11 @@ impl Acceptor {
             let dns_names = leaf.dns_names.clone();
             return Err(Refused { ip_addresses, dns_names, ..refused.because(why) });
         }
-        let io = Tracked::new(io, &self.connections, anchor, loaded.own.as_ref());
+        let has_list = !self.options().crl_file.is_empty();
+        let chain = io.get_ref().1.peer_certificates().filter(|_| has_list);
+        let revocable = chain.map(|chain| self.chains.add(chain));
+        let mut io = Tracked::new(io, &self.connections, anchor, loaded.own.as_ref());
+        io.revocable = revocable;
         Ok(Secured { io, common_name: leaf.map(|leaf| leaf.common_name) })
     }
 }

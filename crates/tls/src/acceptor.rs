@@ -18,15 +18,17 @@ use crate::identity::{identity, none_spoken, provider, versions};
 use crate::options::Options;
 use crate::own_trust::LostTrust;
 use crate::pem_text::REVOCATION_LIST;
+use crate::revocation::OpenChains;
 use crate::verifier::{Allowed, Clients};
 use crate::watched::{Event, EventCallback, Texts, Watched};
 
-/// The server side of TLS for one or more ports. Shared by all threads.
+/// The server side of TLS for one or more ports. Shared by all threads. After [`Acceptor::new`], only a
+/// background thread touches the files.
 pub struct Acceptor {
     options: Options,
-    tell: EventCallback,
-    files: Watched<Loaded>,
+    pub(crate) files: Watched<Loaded>,
     pub(crate) connections: Arc<Connections>,
+    pub(crate) chains: Arc<OpenChains>,
 }
 
 /// The TLS configuration built from the certificate, key, CA and CRL files.
@@ -36,6 +38,7 @@ pub(crate) struct Loaded {
     pub own: Option<Anchor>,
     /// The CAs that client certificates are verified against. Empty if the port requests no client certificates.
     trusted: Arc<Trusted>,
+    revoked: Arc<Revoked>,
     expiries: Vec<Expiry>,
     lost_trust: Option<LostTrust>,
 }
@@ -64,8 +67,16 @@ impl Acceptor {
             &options.client_cert_file,
             &options.client_key_file,
         ];
-        let files = Watched::new(&paths, |texts| load(&options, texts, &tell))?;
-        Ok(Acceptor { options, tell, files, connections: Arc::default() })
+        let own = options.clone();
+        let chains = Arc::<OpenChains>::default();
+        let open = Arc::clone(&chains);
+        let files = Watched::new(
+            &paths,
+            tell,
+            move |texts, previous, tell| reload(&own, texts, previous, tell),
+            move |loaded, tell| apply_reload(loaded, &open, tell),
+        )?;
+        Ok(Acceptor { options, files, connections: Arc::default(), chains })
     }
 
     /// Returns the options that the acceptor was created with.
@@ -75,7 +86,7 @@ impl Acceptor {
 
     /// Returns the number of open connections for each CA that client certificates chain to.
     pub fn by_authority(&self) -> Vec<AuthorityUse> {
-        self.connections.by_authority(&self.current().trusted)
+        self.connections.by_authority(&self.files.latest().trusted)
     }
 
     /// Returns whether one client certificate could satisfy both acceptors: they trust the same CA,
@@ -83,47 +94,53 @@ impl Acceptor {
     /// ignored.
     pub fn shares_authority_with(&self, other: &Acceptor) -> bool {
         let algorithms = provider(&[]).signature_verification_algorithms.all;
-        let ours = &self.current().trusted;
-        let theirs = &other.current().trusted;
+        let ours = &self.files.latest().trusted;
+        let theirs = &other.files.latest().trusted;
         ours.covers_any_of(theirs, algorithms) || theirs.covers_any_of(ours, algorithms)
     }
 
     /// Returns the expiry times of this member's own certificates and of the certificates in the
     /// trusted CA file. A generated certificate is left out.
     pub fn expiries(&self) -> Vec<Expiry> {
-        self.current().expiries.clone()
+        self.files.latest().expiries.clone()
     }
 
-    /// Whether the last reload failed, so that the previous configuration is still in use.
+    /// Whether the last reload has failed or hangs, so that the previous configuration is still in use.
     pub fn has_reload_failed(&self) -> bool {
-        self.current();
         self.files.has_failed()
     }
 
     /// Returns a message while a reloaded CA file refuses a certificate of this port that an earlier
     /// CA file accepts.
     pub fn lost_trust(&self) -> Option<String> {
-        self.current().lost_trust.as_ref().map(|lost| lost.why.clone())
+        self.files.latest().lost_trust.as_ref().map(|lost| lost.why.clone())
     }
+}
 
-    /// The current configuration, reloaded first if a file has changed.
-    pub(crate) fn current(&self) -> Arc<Loaded> {
-        let (loaded, event) = self.files.current(|texts, previous| {
-            let new = load(&self.options, texts, &self.tell)?;
-            let earlier = previous.lost_trust.as_ref().map(|lost| &lost.earlier);
-            let mut earlier = earlier.into_iter().chain([&previous.trusted]);
-            let lost_trust = earlier
-                .find_map(|earlier| LostTrust::find(&self.options, texts, earlier, &new.trusted));
-            Ok(Loaded { lost_trust, ..new })
-        });
-        if let Some(event) = event {
-            let lost = loaded.lost_trust.as_ref().filter(|_| matches!(event, Event::Reloaded(_)));
-            (self.tell)(event);
-            if let Some(lost) = lost {
-                (self.tell)(Event::LostTrust(lost.why.clone()));
-            }
-        }
-        loaded
+/// Like [`load`], and compares the trusted CAs with those of the `previous` configuration.
+fn reload(
+    options: &Options,
+    texts: &Texts<'_>,
+    previous: Option<&Loaded>,
+    tell: &EventCallback,
+) -> anyhow::Result<Loaded> {
+    let new = load(options, texts, tell)?;
+    let Some(previous) = previous else { return Ok(new) };
+    let earlier = previous.lost_trust.as_ref().map(|lost| &lost.earlier);
+    let mut earlier = earlier.into_iter().chain([&previous.trusted]);
+    let lost_trust =
+        earlier.find_map(|earlier| LostTrust::find(options, texts, earlier, &new.trusted));
+    Ok(Loaded { lost_trust, ..new })
+}
+
+/// Ends the connections that a reloaded configuration revokes, and reports the effects of the reload.
+fn apply_reload(loaded: &Loaded, chains: &OpenChains, tell: &EventCallback) {
+    if let Some(lost) = &loaded.lost_trust {
+        tell(Event::LostTrust(lost.why.clone()));
+    }
+    let count = chains.revoke(&loaded.revoked);
+    if count > 0 {
+        tell(Event::Warning(format!("closed connections with revoked certificates: {count}")));
     }
 }
 
@@ -143,6 +160,7 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
         .map_err(|_| none_spoken(&options.cipher_suites))?;
     let resolver = Arc::new(SingleCertAndKey::from(own));
     let mut trusted = Arc::default();
+    let mut revoked = Arc::<Revoked>::default();
     let mut config = if options.demands_certificates() {
         let file = options.trusted_ca_file.as_str();
         let list = options.crl_file.as_str();
@@ -156,12 +174,12 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
                 "clients must show a certificate, but there is no trusted authority: give --trusted-ca-file"
             );
         }
-        let revoked = if list.is_empty() {
-            Revoked::default()
-        } else {
+        if !list.is_empty() {
             files::warn_of_skipped(texts.of(list), REVOCATION_LIST, tell);
-            Revoked::parse(texts.of(list).text).map_err(|why| anyhow!("{list}: {why}"))?
-        };
+            let parsed = Revoked::parse(texts.of(list).text);
+            revoked = Arc::new(parsed.map_err(|why| anyhow!("{list}: {why}"))?);
+        }
+        let revoked = Arc::clone(&revoked);
         let trusted = Arc::clone(&trusted);
         let allowed = Allowed::of(options);
         let clients = Clients::new(trusted, !file.is_empty(), revoked, allowed, provider);
@@ -186,6 +204,7 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
         config: Arc::new(config),
         own: Anchor::of_file(cert),
         trusted,
+        revoked,
         expiries: expiries(options, texts),
         lost_trust: None,
     })

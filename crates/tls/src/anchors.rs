@@ -15,6 +15,7 @@ use x509_parser::prelude::{FromDer, X509Name};
 use crate::certificate::Certificate;
 use crate::chain::Trusted;
 use crate::files::{self, Named};
+use crate::revocation::{Direction, Revocable};
 
 /// Identifies a trust anchor. A reissued certificate with the same subject and key is still trusted
 /// as the same CA.
@@ -143,11 +144,13 @@ impl Drop for Counted {
     }
 }
 
-/// A stream that counts as an open connection of its trust anchor (CA) until it is dropped.
+/// A stream that counts as an open connection of its trust anchor (CA) until it is dropped. Its reads
+/// and writes fail once the client's certificate is revoked.
 #[derive(Debug)]
 pub struct Tracked<IO> {
     io: IO,
     _counted: Option<Counted>,
+    pub(crate) revocable: Option<Revocable>,
 }
 
 impl<IO> Tracked<IO> {
@@ -160,7 +163,11 @@ impl<IO> Tracked<IO> {
         own: Option<&Anchor>,
     ) -> Self {
         let anchor = anchor.filter(|anchor| Some(anchor) != own);
-        Tracked { io, _counted: anchor.map(|anchor| connections.add(anchor)) }
+        Tracked { io, _counted: anchor.map(|anchor| connections.add(anchor)), revocable: None }
+    }
+
+    fn check(&self, direction: Direction, cx: &Context<'_>) -> io::Result<()> {
+        self.revocable.as_ref().map_or(Ok(()), |revocable| revocable.check(direction, cx.waker()))
     }
 
     /// The wrapped stream.
@@ -175,6 +182,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Tracked<IO> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check(Direction::Read, cx)?;
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
@@ -185,6 +193,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Tracked<IO> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check(Direction::Write, cx)?;
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 
@@ -193,6 +202,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Tracked<IO> {
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check(Direction::Write, cx)?;
         Pin::new(&mut self.io).poll_write_vectored(cx, pieces)
     }
 
@@ -201,10 +211,12 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Tracked<IO> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(Direction::Write, cx)?;
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(Direction::Write, cx)?;
         Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }

@@ -34,7 +34,6 @@ pub struct PeerClientOptions {
 /// Performs the TLS handshakes of outgoing peer connections. Shared by all threads.
 pub struct Connector {
     options: PeerClientOptions,
-    tell: EventCallback,
     files: Watched<Loaded>,
     connections: Arc<Connections>,
 }
@@ -62,13 +61,15 @@ impl Connector {
         ciphers::check(&options.tls.cipher_suites)?;
         let (cert, key) = shown(&options.tls);
         let paths = [cert, key, &options.tls.trusted_ca_file];
-        let files = Watched::new(&paths, |texts| load(&options, texts, &tell))?;
-        Ok(Connector { options, tell, files, connections: Arc::default() })
+        let own = options.clone();
+        let files =
+            Watched::new(&paths, tell, move |texts, _, tell| load(&own, texts, tell), |_, _| {})?;
+        Ok(Connector { options, files, connections: Arc::default() })
     }
 
     /// Returns the number of open connections for each CA that the peers' certificates chain to.
     pub fn by_authority(&self) -> Vec<AuthorityUse> {
-        self.connections.by_authority(&self.current().trusted)
+        self.connections.by_authority(&self.files.latest().trusted)
     }
 
     /// Runs the handshake with the member at `host`: a name or an IP address, without a port. The caller sets the
@@ -80,21 +81,12 @@ impl Connector {
         let name =
             if self.options.server_name.is_empty() { host } else { &self.options.server_name };
         let bare = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name);
-        let loaded = self.current();
+        let loaded = self.files.fresh().await;
         let config = Arc::clone(&loaded.config);
         let (done, anchor) = with_anchor(handshake(config, bare, stream)).await;
         let stream =
             done.map_err(|error| etch_net::with_context(format_args!("TLS to {host}"), error))?;
         Ok(Tracked::new(stream, &self.connections, anchor, loaded.own.as_ref()))
-    }
-
-    /// The current configuration, reloaded first if a file has changed.
-    fn current(&self) -> Arc<Loaded> {
-        let (loaded, event) = self.files.current(|texts, _| load(&self.options, texts, &self.tell));
-        if let Some(event) = event {
-            (self.tell)(event);
-        }
-        loaded
     }
 }
 

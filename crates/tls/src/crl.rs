@@ -44,6 +44,11 @@ impl Revoked {
         Ok(())
     }
 
+    /// Returns whether the list has this serial number, which must have no leading zeros.
+    pub(crate) fn has(&self, serial: &[u8]) -> bool {
+        self.0.contains(serial)
+    }
+
     /// Fails if any certificate in the client's chain is revoked.
     pub(crate) fn check<'a>(
         &self,
@@ -54,7 +59,7 @@ impl Revoked {
         }
         for der in chain {
             let serial = serial(der)?;
-            if self.0.contains(&serial) {
+            if self.has(&serial) {
                 let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
                 return Err(X509Error::Revoked(hex));
             }

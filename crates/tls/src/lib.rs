@@ -53,6 +53,8 @@ mod own_trust;
 mod pem_text;
 mod policies;
 mod reasons;
+mod reloader;
+mod revocation;
 mod san;
 mod self_signed;
 mod signature;
@@ -77,6 +79,7 @@ pub use last_good::LastGood;
 pub use leaf::public_key;
 pub use options::{Options, Version};
 pub use pem_text::skipped_certificates;
+pub use reloader::Reloader;
 pub use self_signed::{SelfSigned, self_signed};
 pub use watched::Event;
 

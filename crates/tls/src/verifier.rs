@@ -61,7 +61,7 @@ impl Allowed {
 pub(crate) struct Clients {
     trusted: Arc<Trusted>,
     hints: Vec<DistinguishedName>,
-    revoked: Revoked,
+    revoked: Arc<Revoked>,
     allowed: Allowed,
     provider: Arc<CryptoProvider>,
 }
@@ -71,7 +71,7 @@ impl Clients {
     pub(crate) fn new(
         trusted: Arc<Trusted>,
         with_hints: bool,
-        revoked: Revoked,
+        revoked: Arc<Revoked>,
         allowed: Allowed,
         provider: Arc<CryptoProvider>,
     ) -> Clients {

@@ -1,11 +1,20 @@
 //! A value that is loaded from files and reloaded when they change.
 //!
-//! The files' metadata is checked at each handshake, so new files are used at once, as in etcd.
+//! A background thread checks the files' metadata for each handshake, so new files are used at once,
+//! as in etcd. It also checks them every second, for the open connections and the metrics.
 //! Rejected: inotify misses renamed directories and network file systems.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crate::files::{self, Named, Stamp};
+use crate::reloader::Reloader;
+
+/// How often the files are checked while there is no handshake. Unit tests change several files in
+/// turn, and must not see the states in between.
+const POLL_INTERVAL: Option<Duration> =
+    if cfg!(test) { None } else { Some(Duration::from_secs(1)) };
 
 /// An event for the owner of an acceptor or connector to log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,11 +25,11 @@ pub enum Event {
     Kept(String),
     /// The reloaded CA file is in use, but has stopped accepting the port's own certificate.
     LostTrust(String),
-    /// A setting that is valid but probably a mistake.
+    /// A setting that is valid but probably a mistake, or an effect of a reload on open connections.
     Warning(String),
 }
 
-/// The event callback. It runs on the thread of the connection that triggered the event.
+/// The event callback. It can run on any thread.
 pub(crate) type EventCallback = Box<dyn Fn(Event) + Send + Sync>;
 
 /// The contents of all files, by path.
@@ -39,11 +48,16 @@ impl Texts<'_> {
 
 /// A value that is reloaded when its files change.
 pub(crate) struct Watched<T> {
-    paths: Vec<String>,
-    state: Mutex<State<T>>,
+    /// The last valid value, and whether a later reload has failed.
+    reloader: Reloader<(Arc<T>, bool)>,
+    tell: Arc<EventCallback>,
+    /// Whether the present hang of the files has been reported.
+    has_told_of_hang: AtomicBool,
 }
 
+/// What the background thread knows of the files.
 struct State<T> {
+    paths: Vec<String>,
     value: Arc<T>,
     stamps: Vec<Option<Stamp>>,
     texts: Vec<Vec<u8>>,
@@ -55,77 +69,106 @@ struct State<T> {
     has_failed: bool,
 }
 
-impl<T> Watched<T> {
-    /// Reads the files and builds the initial value. Empty paths are skipped.
+impl<T: Send + Sync + 'static> Watched<T> {
+    /// Reads the files and builds the initial value. Empty paths are skipped. At a reload, `load` also
+    /// gets the previous value, and `on_reload` gets the new value before any handshake does.
     pub(crate) fn new(
         paths: &[&String],
-        load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,
+        tell: EventCallback,
+        load: impl Fn(&Texts<'_>, Option<&T>, &EventCallback) -> anyhow::Result<T> + Send + 'static,
+        on_reload: impl Fn(&T, &EventCallback) + Send + 'static,
     ) -> anyhow::Result<Watched<T>> {
+        let tell = Arc::new(tell);
+        let mut state = State::new(paths, |texts| load(texts, None, &tell))?;
+        let first = (Arc::clone(&state.value), false);
+        let reloader = if state.paths.is_empty() {
+            Reloader::constant(first)
+        } else {
+            let tell = Arc::clone(&tell);
+            Reloader::start(first, POLL_INTERVAL, move || {
+                if let Some(event) = state.reload(|texts, old| load(texts, Some(old), &tell)) {
+                    let is_reloaded = matches!(event, Event::Reloaded(_));
+                    tell(event);
+                    if is_reloaded {
+                        on_reload(&state.value, &tell);
+                    }
+                }
+                (Arc::clone(&state.value), state.has_failed)
+            })?
+        };
+        Ok(Watched { reloader, tell, has_told_of_hang: AtomicBool::new(false) })
+    }
+
+    /// Returns the value as of the last check of the files.
+    pub(crate) fn latest(&self) -> Arc<T> {
+        self.reloader.latest().0
+    }
+
+    /// Returns the value after a new check of the files, which usually costs one `stat` per file.
+    pub(crate) async fn fresh(&self) -> Arc<T> {
+        let (value, _) = self.reloader.fresh().await;
+        self.report_hang();
+        value
+    }
+
+    /// Returns whether the last reload has failed or hangs, so that the previous value is still in use.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.report_hang() || self.reloader.latest().1
+    }
+
+    /// Returns whether the files hang, and reports each hang once.
+    fn report_hang(&self) -> bool {
+        let hangs = self.reloader.hangs();
+        if !self.has_told_of_hang.swap(hangs, Ordering::Relaxed) && hangs {
+            (self.tell)(Event::Kept("the file system does not respond".to_owned()));
+        }
+        hangs
+    }
+}
+
+impl<T> State<T> {
+    fn new(
+        paths: &[&String],
+        load: impl FnOnce(&Texts<'_>) -> anyhow::Result<T>,
+    ) -> anyhow::Result<State<T>> {
         let given = paths.iter().filter(|path| !path.is_empty());
         let paths: Vec<String> = given.map(|path| (*path).clone()).collect();
         let stamps: Vec<_> = paths.iter().map(|path| Stamp::of(path)).collect();
         let texts = read_all(&paths)?;
         let value = Arc::new(load(&Texts { paths: &paths, texts: &texts })?);
-        let state = Mutex::new(State {
-            value,
-            settled: settled(&stamps),
-            stamps,
-            texts,
-            has_failed: false,
-        });
-        Ok(Watched { paths, state })
+        Ok(State { paths, value, settled: settled(&stamps), stamps, texts, has_failed: false })
     }
 
-    /// Returns the current value, which `load` rebuilds first if a file has changed, and any event to log about the
-    /// reload. Usually this costs only one `stat` per file. `load` also gets the previous value.
-    pub(crate) fn current(
-        &self,
-        load: impl FnOnce(&Texts<'_>, &T) -> anyhow::Result<T>,
-    ) -> (Arc<T>, Option<Event>) {
+    /// Rebuilds the value if a file has changed, and returns any event to log. `load` also gets the
+    /// previous value.
+    fn reload(&mut self, load: impl FnOnce(&Texts<'_>, &T) -> anyhow::Result<T>) -> Option<Event> {
         let stamps: Vec<_> = self.paths.iter().map(|path| Stamp::of(path)).collect();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let event = if state.stamps == stamps && state.settled {
-            None
-        } else {
-            self.reload(&mut state, stamps, load)
-        };
-        (Arc::clone(&state.value), event)
-    }
-
-    /// Returns whether the last reload failed, so that the previous value is still in use.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).has_failed
-    }
-
-    fn reload(
-        &self,
-        state: &mut State<T>,
-        stamps: Vec<Option<Stamp>>,
-        load: impl FnOnce(&Texts<'_>, &T) -> anyhow::Result<T>,
-    ) -> Option<Event> {
-        let seen = state.stamps == stamps;
-        state.settled = settled(&stamps);
-        state.stamps = stamps;
+        let seen = self.stamps == stamps;
+        if seen && self.settled {
+            return None;
+        }
+        self.settled = settled(&stamps);
+        self.stamps = stamps;
         let read = read_all(&self.paths);
-        state.has_failed = read.as_ref().ok() != Some(&state.texts);
+        self.has_failed = read.as_ref().ok() != Some(&self.texts);
         let texts = match read {
-            Ok(texts) if texts == state.texts => return None,
+            Ok(texts) if texts == self.texts => return None,
             Ok(texts) => texts,
             Err(why) => {
                 // The error may pass without any change of the files.
-                state.settled = false;
+                self.settled = false;
                 return (!seen).then_some(Event::Kept(why.to_string()));
             }
         };
-        match load(&Texts { paths: &self.paths, texts: &texts }, &state.value) {
+        match load(&Texts { paths: &self.paths, texts: &texts }, &self.value) {
             Ok(value) => {
-                let changed = self.paths.iter().zip(texts.iter().zip(&state.texts));
+                let changed = self.paths.iter().zip(texts.iter().zip(&self.texts));
                 let changed =
                     changed.filter(|(_, (new, old))| new != old).map(|(path, _)| path.clone());
                 let event = Event::Reloaded(changed.collect());
-                state.value = Arc::new(value);
-                state.texts = texts;
-                state.has_failed = false;
+                self.value = Arc::new(value);
+                self.texts = texts;
+                self.has_failed = false;
                 Some(event)
             }
             // Report a failed reload once for each change of the files, not for every connection.
@@ -153,14 +196,15 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let path = file.path().display().to_string();
         let load = |texts: &Texts<'_>| Ok(texts.of(&path).text.to_vec());
-        let watched = Watched::new(&[&path], load).expect("it can be read");
+        let mut state = State::new(&[&path], load).expect("it can be read");
         fs::remove_file(&path).expect("it exists");
-        assert!(matches!(watched.current(|texts, _| load(texts)).1, Some(Event::Kept(_))));
+        assert!(matches!(state.reload(|texts, _| load(texts)), Some(Event::Kept(_))));
 
         // As if only the read had failed: the stamps are already those of the renewed file.
         fs::write(&path, "renewed").expect("a file");
-        watched.state.lock().expect("no panic").stamps = vec![Stamp::of(&path)];
-        assert_eq!(*watched.current(|texts, _| load(texts)).0, b"renewed");
-        assert!(!watched.has_failed());
+        state.stamps = vec![Stamp::of(&path)];
+        state.reload(|texts, _| load(texts));
+        assert_eq!(*state.value, b"renewed");
+        assert!(!state.has_failed);
     }
 }

@@ -152,7 +152,9 @@ impl Server {
             .args(["--initial-advertise-peer-urls", &host.advertised])
             .args(["--initial-cluster", cluster])
             .args(["--initial-cluster-state", if *joins { "existing" } else { "new" }])
-            .args(flags);
+            .args(flags)
+            // Replicas have no credentials. etcd ignores the variable.
+            .env("ETCD_REPLICA_FEED", "any-peer");
         command
     }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etch_tls::{Named, Trust};
+use etch_tls::{Named, Reloader, Trust};
 use rustls::ClientConfig;
 
 use crate::error::{Error, Result};
@@ -67,7 +67,20 @@ pub struct Tls {
     /// The name to verify in the server's certificate; by default the endpoint's host.
     pub server_name: Option<String>,
     skip_verify: bool,
+    background: Option<Background>,
 }
+
+/// The thread that loads the files of a [`Tls`] and of its clones.
+#[derive(Debug, Clone)]
+struct Background(Arc<Reloader<Result<Arc<ClientConfig>>>>);
+
+impl PartialEq for Background {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Background {}
 
 impl Tls {
     /// Creates settings that trust the system's CAs and have no client certificate.
@@ -122,11 +135,36 @@ impl Tls {
         self.skip_verify
     }
 
+    /// For etch's servers, whose threads must not wait for a file system: calls `load` now, and from
+    /// then on only on a background thread. Later changes of the files' paths have no effect.
+    #[doc(hidden)]
+    pub fn in_background(
+        self,
+        mut load: impl FnMut(&Tls) -> Result<Arc<ClientConfig>> + Send + 'static,
+    ) -> Result<Tls> {
+        let files = self.clone();
+        let reloader = Reloader::start(Ok(load(&files)?), None, move || load(&files));
+        let reloader = reloader.map_err(|why| Error::Invalid(why.to_string()))?;
+        Ok(Tls { background: Some(Background(Arc::new(reloader))), ..self })
+    }
+
+    /// Like [`Tls::load`], but first lets the thread of [`Tls::in_background`] read the files again.
+    #[doc(hidden)]
+    pub async fn reload(&self) -> Result<Arc<ClientConfig>> {
+        match &self.background {
+            Some(Background(reloader)) => reloader.fresh().await,
+            None => self.load(),
+        }
+    }
+
     /// Reads the files, and builds a rustls configuration for HTTP/2.
     ///
     /// # Errors
     /// [`Error::Invalid`] if a file is missing or invalid.
     pub fn load(&self) -> Result<Arc<ClientConfig>> {
+        if let Some(Background(reloader)) = &self.background {
+            return reloader.latest();
+        }
         let read = |pem: &Pem| Ok::<_, Error>((pem.name(), pem.read()?));
         let ca = self.ca.as_ref().filter(|_| !self.skip_verify).map(read).transpose()?;
         let identity = match &self.identity {

@@ -173,7 +173,8 @@ impl Dialer {
         let warn = |why: &str| {
             tracing::warn!(why, "failed to reload TLS files; those of before are kept");
         };
-        let config = self.last_good.or_last(self.tls.load(), warn).map_err(io::Error::other)?;
+        let loaded = self.tls.reload().await;
+        let config = self.last_good.or_last(loaded, warn).map_err(io::Error::other)?;
         let mut config = ClientConfig::clone(&config);
         config.alpn_protocols = vec![protocol.to_vec()];
         let host = self.tls.server_name.as_ref().unwrap_or(&address.host);

@@ -48,6 +48,6 @@ pub(crate) static AUTO_JOIN: &[Flag] = &[
     own(
         "replica-feed",
         Choice(&["auto", "any-peer", "off"], |c| &mut c.replica_feed),
-        "Which read replicas may copy the data from this server. The default, 'auto', refuses a certificate that could belong to a user. 'any-peer' accepts every certificate that the peer port accepts, also for 'cluster init' and 'cluster recover'. 'off' refuses all replicas.",
+        "Which read replicas may copy the data from this server. With the default, 'auto', a replica needs a certificate with an allowed name, or root's password. 'any-peer' accepts every certificate that the peer port accepts, also for 'cluster init' and 'cluster recover', and needs no password while authentication is off. 'off' refuses all replicas.",
     ),
 ];

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use anyhow::anyhow;
 use etch_api::pb::etcdserverpb as pb;
 use etch_auto_join::{Added, CallError, Roster, Row};
-use etch_client::{Client, Error, Route, Tls};
+use etch_client::{Client, Error, Route};
 use etch_config::{Config, Url};
 use etch_os::logging::Logger;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
+use super::Credentials;
 use super::failure::{explain, is_of_one_member, is_wrong_password};
 use crate::join::ask;
 
@@ -32,7 +32,7 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(5);
 pub struct Calls {
     config: Config,
     log: Logger,
-    tls: Tls,
+    credentials: Arc<Credentials>,
     cache: Mutex<Cache>,
 }
 
@@ -53,25 +53,10 @@ struct Cache {
 }
 
 impl Calls {
-    /// Creates a client with the credentials of the `--auto-join-*` flags. The client connects at
-    /// the first call.
-    ///
-    /// # Errors
-    /// A certificate or key cannot be used.
-    pub fn new(config: &Config, log: &Logger) -> anyhow::Result<Self> {
-        let mut tls = Tls::new();
-        if !config.auto_join.cert.is_empty() {
-            tls = tls.identity_files(&config.auto_join.cert, &config.auto_join.key);
-        }
-        if !config.auto_join.cacert.is_empty() {
-            tls = tls.ca_file(&config.auto_join.cacert);
-        } else if config.client_tls.is_self_signed() {
-            tls = tls.dangerously_skip_verify();
-        }
-        if tls != Tls::new() {
-            tls.load().map_err(|why| anyhow!("TLS for member calls: {why}"))?;
-        }
-        Ok(Self { config: config.clone(), log: log.clone(), tls, cache: Mutex::default() })
+    /// Creates a client, which connects at the first call.
+    pub fn new(config: &Config, log: &Logger, credentials: &Arc<Credentials>) -> Self {
+        let credentials = Arc::clone(credentials);
+        Self { config: config.clone(), log: log.clone(), credentials, cache: Mutex::default() }
     }
 
     /// A linearizable `MemberList`, from the first of the voters `via` that answers.
@@ -141,7 +126,7 @@ impl Calls {
     /// Tests on new connections whether each of the voters `via` would accept this process's
     /// membership RPCs. It changes nothing.
     pub async fn test(&self, via: &[Row], has_auth: bool) -> Result<(), CallError> {
-        self.config.join_password().map_err(|e| CallError::Denied(e.to_string()))?;
+        self.credentials.check().await.map_err(|e| CallError::Denied(e.to_string()))?;
         self.cache().refused = None;
         for voter in self.in_order(via) {
             let asked = async {
@@ -240,7 +225,8 @@ impl Calls {
     }
 
     async fn connect(&self, voter: &Row) -> Result<Client, Error> {
-        let passwords = self.config.join_passwords().map_err(|e| Error::Invalid(e.to_string()))?;
+        let passwords = self.credentials.passwords().await;
+        let passwords = passwords.map_err(|e| Error::Invalid(e.to_string()))?;
         if let Some((refused, until, error)) = &self.cache().refused
             && *refused == passwords
             && Instant::now() < *until
@@ -273,7 +259,10 @@ impl Calls {
             // round.
             .max_unary_retries(2);
         if voter.client_urls.iter().any(|url| Url::parse(url).is_ok_and(|url| url.is_tls())) {
-            config = config.tls(self.tls.clone());
+            let tls = &self.credentials.tls;
+            // A new client checks the result of the last read, which may be an outdated error.
+            tls.reload().await?;
+            config = config.tls(tls.clone());
         }
         if let Some(password) = password {
             config = config.user("root", password);

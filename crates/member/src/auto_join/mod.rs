@@ -2,6 +2,7 @@
 //! client ports, and the member's status.
 
 mod calls;
+mod credentials;
 mod failure;
 mod probe;
 
@@ -9,6 +10,7 @@ use etch_api::pb::etcdserverpb::AlarmType;
 use etch_auto_join::MemberStatus;
 
 pub use self::calls::Calls;
+pub use self::credentials::{CredentialFiles, Credentials};
 pub use self::probe::{Probers, probe};
 use crate::Member;
 

@@ -91,12 +91,6 @@ pub struct Welcome {
     pub quota_bytes: i64,
     /// Whether clients on other machines need a certificate.
     pub needs_certificates: bool,
-    /// Whether a user's certificate may come from a CA that the peer port trusts. This is true if the
-    /// sender's client and peer ports trust the same CA. It is also true if the sender is a read
-    /// replica, and the server that it follows has reported `true`. An observer assumes `true` if
-    /// authentication is enabled and the observer does not require client certificates.
-    #[serde(default)]
-    pub shares_ca: bool,
     /// The source's applied index and revision. Older releases do not send this field.
     pub position: Option<Position>,
 }

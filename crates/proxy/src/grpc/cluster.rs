@@ -12,6 +12,7 @@ use etch_client::{Client, Error, EtcdError};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 use etch_rpc::{CallInfo, Status};
+use etch_tls::Reloader;
 use etch_tls::text_file::read_passwords;
 use futures_util::StreamExt as _;
 use prost::Message as _;
@@ -104,14 +105,22 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
     if config.resolver_prefix.is_empty() && config.upstream_config.sync_every.is_none() {
         return;
     }
-    let read = || config.user.as_ref().and_then(|(_, file)| read_passwords(file).ok());
+    let file = config.user.as_ref().map(|(_, file)| file.clone());
+    let read = move || read_passwords(file.as_ref()?).ok();
+    let passwords = match Reloader::start(None, None, read) {
+        Ok(passwords) => passwords,
+        Err(error) => {
+            log_warn!(log, "failed to create a client", "error" => error.to_string());
+            return;
+        }
+    };
     loop {
-        let used = read();
+        let used = passwords.fresh().await;
         match start(&proxy, used.as_deref().unwrap_or_default()).await {
             // Keep the registration and sync tasks running until the password file changes. Then
             // restart them with the new password.
             Ok(_tasks) => {
-                while read().is_none_or(|now| Some(now) == used) {
+                while passwords.fresh().await.is_none_or(|now| Some(now) == used) {
                     tokio::time::sleep(BACKOFF).await;
                 }
             }

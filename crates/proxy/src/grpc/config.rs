@@ -317,9 +317,7 @@ fn dialer(matches: &Matches, log: &Logger) -> Result<Dialer, Failure> {
         tls = tls.dangerously_skip_verify();
     }
     let identity = (!cert.is_empty()).then(|| (cert.to_owned(), key.to_owned()));
-    let certificate_files = vec![cert.to_owned(), ca.to_owned()];
-    let dialer = Dialer { tls: Some(tls), identity, certificate_files, ..Dialer::default() };
-    dialer.load(log).map_err(refused)?;
+    let dialer = Dialer::with_tls(tls, identity, ca, log).map_err(refused)?;
     log_info!(log, "gRPC proxy client TLS", "tls-info" => format!("cert = {cert}, key = {key}, trusted-ca = {ca}"));
     Ok(dialer)
 }

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use etch_client::Tls;
+use etch_client::{Error, Tls};
 use etch_net::{Address, Route, Stream, Target};
 use etch_os::log_warn;
 use etch_os::logging::Logger;
@@ -30,48 +30,33 @@ pub(super) struct Dialer {
     pub(super) tls: Option<Tls>,
     /// The files of the proxy's certificate and key.
     pub(super) identity: Option<(String, String)>,
-    /// The files of the proxy's certificate and of the trusted CAs.
-    pub(super) certificate_files: Vec<String>,
-    pub(super) last_good: LastGood<Arc<ClientConfig>>,
-    /// The warnings about `certificate_files` at the last load, which are not logged again.
-    pub(super) warnings: Mutex<Vec<String>>,
 }
 
 impl Dialer {
-    /// Loads the TLS files. If they are invalid, returns the last valid configuration.
-    pub(super) fn load(&self, log: &Logger) -> anyhow::Result<Arc<ClientConfig>> {
-        self.warn_of_skipped_certificates(log);
-        self.last_good.or_last(self.read(), |why| {
-            log_warn!(log, "failed to reload TLS files; those of before are kept", "error" => why);
-        })
-    }
-
-    fn warn_of_skipped_certificates(&self, log: &Logger) {
-        let found = skipped_certificates(self.certificate_files.iter().map(String::as_str));
-        let mut logged = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        for warning in found.iter().filter(|warning| !logged.contains(warning)) {
-            log_warn!(log, "TLS", "warning" => warning);
-        }
-        *logged = found;
-    }
-
-    fn read(&self) -> anyhow::Result<Arc<ClientConfig>> {
-        let read = |path: &String| {
-            etch_tls::read_file(Path::new(path))
-                .map_err(|error| anyhow!(etch_gotext::io_error("open", Path::new(path), &error)))
-        };
-        let load = |tls: &Tls| tls.load().map_err(anyhow::Error::msg);
-        let tls = self.tls.clone().unwrap_or_default();
-        let Some((cert_file, key_file)) = &self.identity else { return load(&tls) };
-        let cert = read(cert_file)?;
-        // A member would authenticate every client of the proxy as the user in the Common Name.
-        if let Some(name) = common_name(&cert) {
-            bail!("cert has non empty Common Name ({name}): {cert_file}");
-        }
-        // Load from the paths first, so that errors name the files. Then load the certificate bytes
-        // that were checked above, in case the file has changed.
-        load(&tls)?;
-        load(&tls.identity_pem(cert, read(key_file)?))
+    /// Loads the files of `tls`, which are `identity` and `ca_file`. Each connection loads them again, on a
+    /// background thread. While the files are invalid or hang, the last valid configuration is used.
+    pub(super) fn with_tls(
+        tls: Tls,
+        identity: Option<(String, String)>,
+        ca_file: &str,
+        log: &Logger,
+    ) -> Result<Self, Error> {
+        let (own, ca_file, log) = (identity.clone(), ca_file.to_owned(), log.clone());
+        let last_good = LastGood::default();
+        let mut logged = Vec::new();
+        let tls = tls.in_background(move |tls| {
+            let cert_file = own.as_ref().map_or("", |(cert, _)| cert.as_str());
+            let warnings = skipped_certificates([cert_file, ca_file.as_str()]);
+            for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
+                log_warn!(log, "TLS", "warning" => warning);
+            }
+            logged = warnings;
+            let loaded = last_good.or_last(load(tls, own.as_ref()), |why| {
+                log_warn!(log, "failed to reload TLS files; those of before are kept", "error" => why);
+            });
+            loaded.map_err(|why| Error::Invalid(why.to_string()))
+        })?;
+        Ok(Self { tls: Some(tls), identity })
     }
 
     /// Connects to `address`. With TLS, requests `protocol` through ALPN.
@@ -79,12 +64,12 @@ impl Dialer {
         &self,
         address: &Address,
         protocol: &[u8],
-        log: &Logger,
     ) -> io::Result<Box<dyn Stream>> {
         // Renewals and health checks must not wait behind megabytes in the send buffer.
         let tune = |socket: &TcpStream| etch_os::system::limit_unsent(socket);
         let handshake = |socket| async move {
-            let mut config = Arc::unwrap_or_clone(self.load(log).map_err(io::Error::other)?);
+            let loaded = self.tls.clone().unwrap_or_default().reload().await;
+            let mut config = Arc::unwrap_or_clone(loaded.map_err(io::Error::other)?);
             config.alpn_protocols = vec![protocol.to_vec()];
             etch_tls::handshake(Arc::new(config), &address.host, socket).await
         };
@@ -92,6 +77,25 @@ impl Dialer {
         let dialed = tokio::time::timeout(DIAL_TIMEOUT, dialing).await;
         dialed.map_err(|_| io::Error::other("i/o timeout"))?
     }
+}
+
+/// Reads the files of `tls`. `identity` has the paths of the proxy's certificate and key.
+fn load(tls: &Tls, identity: Option<&(String, String)>) -> anyhow::Result<Arc<ClientConfig>> {
+    let read = |path: &String| {
+        etch_tls::read_file(Path::new(path))
+            .map_err(|error| anyhow!(etch_gotext::io_error("open", Path::new(path), &error)))
+    };
+    let build = |tls: &Tls| tls.load().map_err(anyhow::Error::msg);
+    let Some((cert_file, key_file)) = identity else { return build(tls) };
+    let cert = read(cert_file)?;
+    // A member would authenticate every client of the proxy as the user in the Common Name.
+    if let Some(name) = common_name(&cert) {
+        bail!("cert has non empty Common Name ({name}): {cert_file}");
+    }
+    // Load from the paths first, so that errors name the files. Then load the certificate bytes
+    // that were checked above, in case the file has changed.
+    build(tls)?;
+    build(&tls.clone().identity_pem(cert, read(key_file)?))
 }
 
 /// The common name of the first certificate in a file, which may begin with a key.

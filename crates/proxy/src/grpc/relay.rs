@@ -23,7 +23,7 @@ pub(super) async fn get(shared: &Shared, address: &Address, path: &str) -> io::R
 
 async fn ask(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
     let _permit = shared.pages.acquire().await;
-    let io = shared.config.upstream_config.dialer.dial(address, b"http/1.1", &shared.log).await?;
+    let io = shared.config.upstream_config.dialer.dial(address, b"http/1.1").await?;
     let page =
         etch_client::get_page(io, &address.authority, path).await.map_err(io::Error::other)?;
     match page.status() {

@@ -9,10 +9,10 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
-use etch_config::Mode;
 use etch_member::Member;
 use etch_member::peers::frames::{self, CLUSTER, Frame, UPSTREAM, Welcome};
 use etch_member::peers::replicas::{OpenLink, Outbox};
@@ -26,6 +26,7 @@ use etch_state::auth::ROOT;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use tokio::time::timeout;
 
+use super::operator::PASSWORD_PAUSE;
 use crate::calls::NetThreadState;
 use crate::http::{error, whole};
 use crate::process::join_state::JoinState;
@@ -105,23 +106,12 @@ fn check_data(member: &Member) -> Result<(), End> {
 
 /// How a replica was authorized. A replica can read all data and write as any user.
 enum ReplicaAuthorization {
-    /// The replica has a verified peer certificate that cannot be a user's.
+    /// The replica has a peer certificate with an allowed name. With `--replica-feed=any-peer`, every
+    /// verified certificate counts.
     Certificate,
     /// The replica has the rights of a root client: it knows the root password with this hash, or
     /// authentication is off (`None`).
     Client(Option<Vec<u8>>),
-}
-
-/// Whether a user's certificate may be of a CA that the peer port trusts. A replica also relies on
-/// its source for this, since the replica may have no TLS settings for clients. An observer does not
-/// know which CA the voters trust. If there are users, and the observer has no CA for clients itself,
-/// it assumes the same CA.
-fn shares_ca(shared: &Shared) -> bool {
-    let at_source = shared.join.as_ref().is_some_and(|join| join.current().source_shares_ca);
-    let has_users = shared.member.auth.is_enabled();
-    let is_unknown =
-        shared.member.mode == Mode::Observer && has_users && !shared.needs_certificates;
-    at_source || is_unknown || shared.source.peer_trust.shares_ca()
 }
 
 /// Returns the hash of the root password, or `None` while authentication is off.
@@ -138,27 +128,37 @@ impl ReplicaAuthorization {
         peer: &Peer,
         password: Option<String>,
     ) -> Result<Self, Frame> {
-        const CERTIFICATE: &str =
-            "a certificate that the source verifies (--peer-client-cert-auth)";
+        const CERTIFICATE: &str = "a peer certificate with an allowed name (--certs-dir or \
+            --peer-cert-allowed-cn on the source)";
         let refuse = |why: &str| Err(Frame::Untrusted(format!("{why} {CERTIFICATE}")));
+        let source = &net.shared.source;
         let address = peer.remote.map(|remote| remote.ip());
-        if peer.common_name.is_some() {
-            if net.shared.source.peer_trust.may_admit_users(shares_ca(&net.shared)) {
-                return Err(Frame::Untrusted(
-                    "users may have certificates of the same CA as peers, so the source needs \
-                     --peer-cert-allowed-cn, or --replica-feed=any-peer"
-                        .into(),
-                ));
+        match peer.common_name {
+            Some(_) if source.peer_trust.trusts_all_peers => return Ok(Self::Certificate),
+            // The certificate may be a user's, so the replica also needs the password.
+            Some(_) => {}
+            None if net.shared.needs_certificates => {
+                return refuse("clients need certificates, so a replica needs");
             }
-            return Ok(Self::Certificate);
+            None if !source.is_open_to(address) => {
+                return refuse("only local clients are served, so this replica needs");
+            }
+            None => {}
         }
-        if net.shared.needs_certificates {
-            return refuse("clients need certificates, so a replica needs");
-        }
-        if !net.shared.source.is_open_to(address) {
-            return refuse("only local clients are served, so this replica needs");
-        }
-        let Some(hash) = root_hash(&net.member) else { return Ok(Self::Client(None)) };
+        let wrong_password =
+            || Frame::Untrusted("--auto-join-password-file does not have root's password".into());
+        let Some(hash) = root_hash(&net.member) else {
+            if source.is_open {
+                return Ok(Self::Client(None));
+            }
+            return match is_in_password_file(&net.shared, password).await {
+                Some(true) => Ok(Self::Client(None)),
+                Some(false) => Err(wrong_password()),
+                None => refuse(
+                    "authentication is off, so the source needs --replica-feed=any-peer, or a replica needs",
+                ),
+            };
+        };
         let Some(password) = password else {
             return refuse(
                 "authentication is on, so a replica needs root's password in --auto-join-password-file, or",
@@ -167,9 +167,9 @@ impl ReplicaAuthorization {
         let login = AuthenticateRequest { name: ROOT.into(), password };
         match check_password(net, address, &login).await {
             Ok(_) => Ok(Self::Client(Some(hash))),
-            Err(status) if hash.is_empty() || status == Error::AuthFailed.into() => Err(
-                Frame::Untrusted("--auto-join-password-file does not have root's password".into()),
-            ),
+            Err(status) if hash.is_empty() || status == Error::AuthFailed.into() => {
+                Err(wrong_password())
+            }
             Err(status) => Err(end(End::Failed(status.message.into_owned()))),
         }
     }
@@ -185,6 +185,19 @@ impl ReplicaAuthorization {
             _ => check_data(member),
         }
     }
+}
+
+/// Compares a replica's password with this process's `--auto-join-password-file`, which has root's
+/// password while authentication is off. Returns `None` if this process has no password.
+async fn is_in_password_file(shared: &Shared, given: Option<String>) -> Option<bool> {
+    let known = shared.join.as_ref()?.credentials.password().await.ok()??;
+    let _turn = shared.source.password_check.lock().await;
+    let given = given.unwrap_or_default();
+    let matches = verify_slices_are_equal(known.as_bytes(), given.as_bytes()).is_ok();
+    if !matches {
+        tokio::time::sleep(PASSWORD_PAUSE).await;
+    }
+    Some(matches)
 }
 
 fn end(why: End) -> Frame {
@@ -338,7 +351,6 @@ async fn send(
         database_bytes: member.sizes().0,
         quota_bytes,
         needs_certificates,
-        shares_ca: shares_ca(&net.shared),
         position: Some(member.position()),
         ..net.shared.source.welcome.clone()
     };

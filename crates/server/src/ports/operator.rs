@@ -33,8 +33,8 @@ use crate::vitals::VITALS_PATH;
 
 /// How long an upload may pause.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause before `cluster init` compares a password, which limits the rate of guesses.
-const PASSWORD_PAUSE: Duration = Duration::from_millis(100);
+/// The pause for each comparison with the password file, which limits the rate of guesses.
+pub(super) const PASSWORD_PAUSE: Duration = Duration::from_millis(100);
 /// Why a verified certificate is not enough for a command.
 const MAY_BE_A_USER: &str = "users may have certificates of the same CA as peers, and the member \
     has no --peer-cert-allowed-cn";
@@ -58,7 +58,7 @@ impl Process<'_> {
             Self::Running(net) => &net.shared.source.peer_trust,
             Self::Waiting(_, trust) => trust,
         };
-        trust.may_admit_users(false)
+        trust.may_admit_users()
     }
 }
 
@@ -158,7 +158,7 @@ async fn init(
     let root_password = match query.enables_auth {
         false => None,
         true => {
-            Some(join.config.join_password().map_err(|e| bad(e.to_string()))?.ok_or_else(|| {
+            Some(join.credentials.password().await.map_err(|e| bad(e.to_string()))?.ok_or_else(|| {
                 bad("--enable-auth needs root's password in the members' --auto-join-password-file"
                     .into())
             })?)
@@ -214,7 +214,7 @@ async fn init(
 /// password with its password file.
 async fn check_init_password(join: &JoinState, head: &Parts) -> Result<(), Refusal> {
     let refusal = |status, why: &str| (status, format!("{MAY_BE_A_USER}: {why}").into());
-    let known = join.config.join_password();
+    let known = join.credentials.password().await;
     let known = known.map_err(|why| refusal(StatusCode::CONFLICT, &why.to_string()))?;
     let Some(known) = known else {
         let why = "set that flag to the common names of the members' certificates";

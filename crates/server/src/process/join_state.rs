@@ -14,19 +14,20 @@ use etch_auto_join::{
 };
 use etch_config::Config;
 use etch_member::Member;
-use etch_member::auto_join::{Probers, member_status};
+use etch_member::auto_join::{Credentials, Probers, member_status};
 use etch_member::clock::unix_ms;
 use etch_member::metrics::Metrics;
 use etch_os::logging::{Level, Logger};
 use etch_os::metrics::Counter;
 use etch_os::{log_at, log_info, log_warn};
 use etch_state::auth::ROOT;
+use etch_tls::Reloader;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 
 use crate::process::repair_log;
 use crate::process::replica_state::{Lag, SearchingReplicas};
 
-/// The member list in `--auto-join-file` is read at most this often.
+/// How often the member list in `--auto-join-file` is read.
 const LIST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The ports that the member serves. The others are served by `ports::waiting`.
@@ -100,6 +101,8 @@ pub struct JoinState {
     pub config: Config,
     /// The log.
     pub log: Logger,
+    /// The password and the certificates of the `--auto-join-*` flags.
+    pub credentials: Arc<Credentials>,
     /// The current join state and the reason for it.
     pub report: watch::Sender<Report>,
     /// The ports that the member serves.
@@ -112,7 +115,7 @@ pub struct JoinState {
     #[cfg(feature = "archive")]
     pub archive_reader: Arc<tokio::sync::Mutex<()>>,
     requests: mpsc::Sender<(Request, Reply)>,
-    list: Mutex<ListCache>,
+    list: Reloader<ListState>,
     current: Mutex<ProcessState>,
     /// How often this process has replaced damaged data.
     repairs: Arc<Counter>,
@@ -150,8 +153,6 @@ pub struct ProcessState {
     pub upstream: Vec<u64>,
     /// The name of a replica's source.
     pub source: String,
-    /// Whether users and peers have certificates of the same CA at the replica's last source.
-    pub source_shares_ca: bool,
     /// The copies of the database that have failed since the replica last caught up.
     pub failed_copies: Option<FailedCopies>,
     /// The snapshot files in which the replica keeps discarded databases.
@@ -211,20 +212,56 @@ impl ProcessState {
     }
 }
 
-struct ListCache {
+/// The last valid member list.
+#[derive(Clone)]
+struct ListState {
     list: List,
-    read_at: Instant,
     /// The error of the last read of the member list file. This error has already been logged.
     error: Option<String>,
+}
+
+impl ListState {
+    /// Reads the member list. If the list is a file, a background thread keeps reading it.
+    fn watch(config: &Config, log: &Logger) -> anyhow::Result<Reloader<Self>> {
+        let has_list = config.mode().joins_by_itself();
+        let list = if has_list { config.member_list()? } else { List::default() };
+        let mut state = Self { list, error: None };
+        if !has_list || config.auto_join.file.is_empty() {
+            return Ok(Reloader::constant(state));
+        }
+        let (config, log) = (config.clone(), log.clone());
+        Reloader::start(state.clone(), Some(LIST_POLL_INTERVAL), move || {
+            state.reload(&config, &log);
+            state.clone()
+        })
+    }
+
+    fn reload(&mut self, config: &Config, log: &Logger) {
+        let read = config.member_list().map_err(|e| e.to_string());
+        match &read {
+            Ok(list) if *list != self.list => {
+                log_info!(log, "the list of members has changed", "list" => list.to_string());
+                self.list = list.clone();
+            }
+            Err(why) if self.error.as_ref() != Some(why) => {
+                log_warn!(
+                    log,
+                    "cannot use the list of members; keeping the last one",
+                    "path" => config.auto_join.file,
+                    "error" => why,
+                );
+            }
+            _ => {}
+        }
+        self.error = read.err();
+    }
 }
 
 impl JoinState {
     /// Creates the state and reads the member list. Also returns the queue of operator requests.
     /// While the queue is full, further requests wait.
     pub fn new(config: &Config, log: &Logger) -> anyhow::Result<(Arc<Self>, Requests)> {
-        let list =
-            if config.mode().joins_by_itself() { config.member_list()? } else { List::default() };
-        let list = ListCache { list, read_at: Instant::now(), error: None };
+        let list = ListState::watch(config, log)?;
         let upload_path = PathBuf::from(&config.data_dir).join("init.snapshot");
         // Remove an uploaded snapshot that a crash may have left behind.
         let _ = std::fs::remove_file(&upload_path);
@@ -232,6 +269,7 @@ impl JoinState {
         let state = Self {
             config: config.clone(),
             log: log.clone(),
+            credentials: Arc::new(Credentials::new(config)?),
             report: watch::Sender::default(),
             member_ports: watch::Sender::new(MemberPorts::None),
             stand_ins: AtomicUsize::new(0),
@@ -244,7 +282,7 @@ impl JoinState {
             lag: Lag::default(),
             source_quota: AtomicI64::new(0),
             source_needs_certificates: AtomicBool::new(false),
-            list: Mutex::new(list),
+            list,
             current: Mutex::new(ProcessState {
                 instance: random(),
                 repaired_at: repair_log::read(&config.data_dir),
@@ -259,31 +297,10 @@ impl JoinState {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the member list, rereading `--auto-join-file` if that is due. If the file is
-    /// unreadable or invalid, returns the last valid list.
+    /// Returns the member list. If `--auto-join-file` is unreadable, invalid or hangs, returns the
+    /// last valid list.
     pub fn list(&self) -> List {
-        let mut cache = self.list.lock().unwrap_or_else(PoisonError::into_inner);
-        let path = &self.config.auto_join.file;
-        if !path.is_empty() && cache.read_at.elapsed() >= LIST_POLL_INTERVAL {
-            let read = self.config.member_list().map_err(|e| e.to_string());
-            match &read {
-                Ok(list) if *list != cache.list => {
-                    log_info!(self.log, "the list of members has changed", "list" => list.to_string());
-                    cache.list = list.clone();
-                }
-                Err(why) if cache.error.as_ref() != Some(why) => {
-                    log_warn!(
-                        self.log,
-                        "cannot use the list of members; keeping the last one",
-                        "path" => path,
-                        "error" => why,
-                    );
-                }
-                _ => {}
-            }
-            (cache.read_at, cache.error) = (Instant::now(), read.err());
-        }
-        cache.list.clone()
+        self.list.latest().list
     }
 
     /// Replaces the report, and logs it if its state or reason is new.
@@ -339,8 +356,9 @@ impl JoinState {
             let checks = Some(Checks { replicas: self.replicas(), ..Checks::default() });
             return Status { state, reason, checks, ..bare_status(&self.config) };
         }
-        let list = self.list();
-        let list_error = self.list.lock().unwrap_or_else(PoisonError::into_inner).error.clone();
+        let ListState { list, error } = self.list.latest();
+        let hang = || format!("{}: the file system does not respond", self.config.auto_join.file);
+        let list_error = self.list.hangs().then(hang).or(error);
         // Hold the lock while reading the report, so that a new instance ID is never paired with
         // the previous instance's state.
         let mut current = self.current();

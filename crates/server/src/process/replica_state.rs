@@ -26,6 +26,10 @@ pub struct ReplicaFeedState {
     pub copies: Semaphore,
     /// Whether the feed is turned off (`--replica-feed=off`).
     pub is_off: bool,
+    /// Whether a replica needs no password while authentication is off (`--replica-feed=any-peer`).
+    pub is_open: bool,
+    /// Held while a replica's password is compared with the password file, to limit the rate of guesses.
+    pub password_check: tokio::sync::Mutex<()>,
     /// Whether a peer's certificate proves that the peer is no user.
     pub peer_trust: PeerTrust,
     client_urls: Vec<Url>,
@@ -45,13 +49,14 @@ impl ReplicaFeedState {
             needs_certificates: config.client_tls.options.demands_certificates()
                 && config.listen_client_urls.iter().any(Url::is_tls)
                 && unguarded_urls(config).all(is_local),
-            shares_ca: false,
             position: None,
         };
         Self {
             welcome,
             copies: Semaphore::new(COPIES_MAX),
             is_off: config.replica_feed == "off",
+            is_open: config.replica_feed == "any-peer",
+            password_check: tokio::sync::Mutex::default(),
             peer_trust: PeerTrust::new(config),
             client_urls: config.listen_client_urls.clone(),
         }
@@ -67,11 +72,11 @@ impl ReplicaFeedState {
 }
 
 /// Tells whether the peer ports could accept a user's certificate. If they could, a certificate is
-/// not enough for the replica feed, `cluster init` or `cluster recover`.
+/// not enough for `cluster init` or `cluster recover`.
 pub struct PeerTrust {
     /// Whether the operator has declared that no user has a certificate that the peer port accepts,
     /// with a list of allowed names or with `--replica-feed=any-peer`.
-    trusts_all_peers: bool,
+    pub trusts_all_peers: bool,
     /// The TLS acceptors of the peer ports and of the client ports, if both use TLS.
     pub acceptors: OnceLock<(Arc<Acceptor>, Arc<Acceptor>)>,
 }
@@ -85,15 +90,13 @@ impl PeerTrust {
         Self { trusts_all_peers, acceptors: OnceLock::new() }
     }
 
-    /// Whether this server's peer ports and client ports trust the same CA now.
-    pub fn shares_ca(&self) -> bool {
-        self.acceptors.get().is_some_and(|(peers, clients)| peers.shares_authority_with(clients))
-    }
-
-    /// Whether a verified peer may be a user. `is_shared_elsewhere` says that the client ports of
-    /// another server may trust the peers' CA.
-    pub fn may_admit_users(&self, is_shared_elsewhere: bool) -> bool {
-        !self.trusts_all_peers && (is_shared_elsewhere || self.shares_ca())
+    /// Whether a verified peer may be a user, because the peer ports and the client ports trust the same CA.
+    pub fn may_admit_users(&self) -> bool {
+        !self.trusts_all_peers
+            && self
+                .acceptors
+                .get()
+                .is_some_and(|(peers, clients)| peers.shares_authority_with(clients))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::symlink;
 
+use futures_util::FutureExt as _;
 use rustls::HandshakeKind;
 
 use super::*;
@@ -83,27 +84,28 @@ async fn an_authority_counts_while_it_is_in_the_file() {
     }
 }
 
-#[test]
-fn lost_trust_lasts_until_the_ca_returns_or_the_certificate_is_replaced() {
+#[tokio::test]
+async fn lost_trust_lasts_until_the_ca_returns_or_the_certificate_is_replaced() {
     let r = Rotation::new();
     let acceptor = r.acceptor(None);
-    let is_lost = |authorities: &[&Files]| {
+    let is_lost = async |authorities: &[&Files]| {
         r.trust(authorities);
+        acceptor.files.fresh().await;
         acceptor.lost_trust().is_some()
     };
-    assert!(is_lost(&[&r.new]));
-    assert!(!is_lost(&[&r.new, &r.old]));
-    assert!(is_lost(&[&r.new]));
+    assert!(is_lost(&[&r.new]).await);
+    assert!(!is_lost(&[&r.new, &r.old]).await);
+    assert!(is_lost(&[&r.new]).await);
     r.old.sign("server", "renewed", &["localhost"], |_| {});
-    assert!(is_lost(&[&r.new, &Files::new()]), "further reloads do not hide the fault");
+    assert!(is_lost(&[&r.new, &Files::new()]).await, "further reloads do not hide the fault");
     for name in ["server.pem", "server-key.pem"] {
         r.old.write(name, &fs::read_to_string(r.new.path(name)).expect("read"));
     }
-    assert!(!is_lost(&[&r.new]));
+    assert!(!is_lost(&[&r.new]).await);
 }
 
-#[test]
-fn only_a_certificate_that_was_accepted_loses_trust() {
+#[tokio::test]
+async fn only_a_certificate_that_was_accepted_loses_trust() {
     let r = Rotation::new();
     let separate = Options { trusted_ca_file: r.old.path("ca.pem"), ..r.new.options() };
     let with_client = Options {
@@ -114,6 +116,7 @@ fn only_a_certificate_that_was_accepted_loses_trust() {
     let [separate, with_client] = [separate, with_client]
         .map(|options| Acceptor::new(options, silent()).expect("good files"));
     r.trust(&[&Files::new()]);
+    tokio::join!(separate.files.fresh(), with_client.files.fresh());
     assert_eq!(separate.lost_trust(), None);
     assert!(with_client.lost_trust().is_some_and(|why| why.ends_with("ann.pem")));
 }
@@ -195,9 +198,8 @@ async fn open_connections_are_counted_by_authority() {
     assert_eq!(counts(&acceptor.by_authority()), [(true, 1), (true, 2)]);
     assert!(acceptor.by_authority().iter().all(|of| of.authority.contains("CN=ours")));
 
-    // Removing the old CA shows in `by_authority` at once, without a new connection to trigger the
-    // reload.
     r.trust(&[&r.new]);
+    acceptor.files.fresh().await;
     assert_eq!(counts(&acceptor.by_authority()), [(false, 2), (true, 1)]);
     drop(first);
     assert_eq!(counts(&acceptor.by_authority()), [(false, 1), (true, 1)]);
@@ -215,6 +217,7 @@ async fn an_authority_that_was_issued_again_is_the_same() {
     params.serial_number = Some(7.into());
     let again = params.self_signed(r.old.authority.key()).expect("signed");
     r.old.write("ca.pem", &again.pem());
+    acceptor.files.fresh().await;
     assert_eq!(acceptor.by_authority(), before);
     let (again, _) = meet(&acceptor, r.ann(&r.old), SanCheck::Skip).await;
     assert_eq!(counts(&acceptor.by_authority()), [(true, 1), (true, 1)]);
@@ -273,8 +276,35 @@ async fn the_renewal_of_a_shared_certificate_removes_no_authority() {
     let (accepted, dialed) = tokio::join!(accept, connector.connect("localhost", near));
     let _open = (accepted.expect("accepted"), dialed.expect("dialed"));
     renew();
+    acceptor.files.fresh().await;
     assert_eq!(acceptor.by_authority(), []);
     assert_eq!(connector.by_authority(), []);
+}
+
+#[tokio::test]
+async fn a_revocation_ends_only_the_connections_of_its_certificates() {
+    let files = Files::new();
+    let revoke = |serials| fs::write(files.path("crl"), files.revoke(serials)).expect("written");
+    revoke(&[]);
+    let options = Options { crl_file: files.path("crl"), ..files.mutual() };
+    let acceptor = Acceptor::new(options, silent()).expect("good files");
+    let open = async |serial: u64| {
+        files.sign("ann", "ann", &[], |params| params.serial_number = Some(serial.into()));
+        meet(&acceptor, files.client(Some("ann")), SanCheck::Skip).await.0.expect("let in").io
+    };
+    let mut connections = [open(0x80).await, open(0x81).await];
+    let mut are_aborted = || {
+        connections.each_mut().map(|io| {
+            let written = io.write(b"x").now_or_never().expect("room in the pipe");
+            written.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionAborted)
+        })
+    };
+    fs::write(files.path("crl"), "half a list").expect("written");
+    acceptor.files.fresh().await;
+    assert_eq!(are_aborted(), [false, false]);
+    revoke(&[0x80]);
+    acceptor.files.fresh().await;
+    assert_eq!(are_aborted(), [true, false]);
 }
 
 #[test]

@@ -127,6 +127,9 @@ fn heading(columns: &[&str]) {
 /// Three new members with keys and history.
 fn prepare(subject: &Subject, options: &Options) -> anyhow::Result<Server> {
     let mut cluster = Server::start(subject, &options.dir)?;
+    if subject.name == "etch" {
+        cluster.set_flags(vec!["--replica-feed=any-peer".into()]);
+    }
     cluster.begin(3)?;
     loads::fill(&cluster, KEYS, VALUE_BYTES)?;
     let requests = requests::puts(KEYS, VALUE_BYTES, 1);

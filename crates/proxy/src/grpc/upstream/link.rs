@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etch_api::{Error, Method};
 use etch_net::Address;
-use etch_os::logging::Logger;
 use etch_rpc::Status;
 use etch_rpc::client::{Channel, Metadata};
 use tokio::sync::Notify;
@@ -178,7 +177,7 @@ impl Link {
         }
         let config = Arc::clone(&self.config);
         let address = self.address.clone();
-        let dial = async move { config.dialer.dial(&address, b"h2", &Logger::discard()).await };
+        let dial = async move { config.dialer.dial(&address, b"h2").await };
         let extra = Connection::spawn(main.sibling(dial), &self.config);
         let channel = extra.channel.clone();
         others.push(extra);

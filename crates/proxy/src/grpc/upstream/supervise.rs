@@ -125,7 +125,7 @@ impl Upstream {
     }
 
     async fn connect(&self, address: &Address) -> std::io::Result<Connection> {
-        let socket = self.config.dialer.dial(address, b"h2", &self.log).await?;
+        let socket = self.config.dialer.dial(address, b"h2").await?;
         Ok(Connection::spawn(Channel::new(socket, &address.authority, address.tls), &self.config))
     }
 

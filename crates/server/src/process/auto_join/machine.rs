@@ -64,7 +64,7 @@ impl Role for Process {
             clock: Clock::start(),
             directory: Directory::new(config, log)?,
             peers: etch_raft_transport::Client::new(etch_member::peers::dialer(config, log)?),
-            calls: Calls::new(config, log)?,
+            calls: Calls::new(config, log, &join.credentials),
             passwords: Passwords::new(config.bcrypt_cost, &host.lifecycle.threads),
             requests: Mutex::new(requests),
             reply: RefCell::default(),
@@ -100,7 +100,7 @@ impl Process {
     async fn warn_if_open(&self) {
         const WARNING: &str = "authentication is off in the restored data, so any client has full \
             access; run `etchctl auth enable`, or restore again with --enable-auth";
-        let has_password = matches!(self.join.config.join_password(), Ok(Some(_)));
+        let has_password = matches!(self.join.credentials.password().await, Ok(Some(_)));
         if has_password && Arc::clone(&self.directory).is_auth_off().await {
             log_warn!(self.join.log, WARNING);
             #[cfg(feature = "archive")]

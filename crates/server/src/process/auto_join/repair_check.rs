@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use etch_auto_join::{CallError, ProbeResult, Row};
 use etch_member::Member;
-use etch_member::auto_join::{Calls, probe};
+use etch_member::auto_join::{Calls, CredentialFiles, probe};
 use etch_os::{log_info, log_warn};
 
 use crate::process::host::blocking;
@@ -31,8 +31,7 @@ const UNANSWERED_MAX: u32 = 3;
 #[derive(PartialEq)]
 struct Inputs {
     admins: Admins,
-    /// The contents of the files with the password and the certificates.
-    files: [Option<Vec<u8>>; 6],
+    files: CredentialFiles,
     via: Vec<Row>,
 }
 
@@ -77,11 +76,8 @@ impl Login {
                 "a repair needs a learner, and --max-learners is 0".into(),
             ));
         }
-        // Check that the credential files still load: a process that restarts after a disk
-        // replacement has no cached credentials.
-        let fresh = Calls::new(&join.config, &join.log)
-            .map_err(|why| CallError::Denied(why.to_string()))?;
-        self.calls.get_or_insert(fresh).test(&inputs.via, inputs.admins.0.is_some()).await?;
+        let new = || Calls::new(&join.config, &join.log, &join.credentials);
+        self.calls.get_or_insert_with(new).test(&inputs.via, inputs.admins.0.is_some()).await?;
         reaches_itself(join).await.map_err(|why| CallError::Other(why.to_string()))
     }
 }
@@ -139,20 +135,10 @@ async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
     let admins = Admins::of(&member);
     let via = via(&member)?;
     let database_bytes = member.sizes().0;
-    // Drop the handle before blocking, since the member cannot finish stopping while a handle
+    // Drop the handle before waiting, since the member cannot finish stopping while a handle
     // exists.
     drop(member);
-    let flags = &join.config.auto_join;
-    let paths = [
-        &flags.password_file,
-        &flags.cert,
-        &flags.key,
-        &flags.cacert,
-        &join.config.client_tls.options.cert_file,
-        &join.config.peer_tls.options.cert_file,
-    ]
-    .map(String::clone);
-    let files = blocking(move || paths.map(|path| etch_tls::read_file(path.as_ref()).ok())).await;
+    let files = join.credentials.files().await;
     Some((Inputs { admins, files, via }, database_bytes))
 }
 

@@ -33,7 +33,7 @@ pub(super) async fn run(join: &Arc<JoinState>) {
 }
 
 async fn init(join: &Arc<JoinState>) -> Result<(), CommandError> {
-    let root_password = join.config.join_password()?;
+    let root_password = join.credentials.password().await?;
     let data = InitialData::Empty { is_confirmed: false };
     #[cfg(feature = "archive")]
     let data = super::from_archive::latest(join).await?.unwrap_or(data);

@@ -102,7 +102,6 @@ impl Replica {
             let join = &self.host.join;
             join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
             join.source_needs_certificates.store(now.needs_certificates, Ordering::Relaxed);
-            join.current().source_shares_ca = now.shares_ca;
             let source = connection.source;
             let began = Instant::now();
             let why = self.follow(member, connection).await;

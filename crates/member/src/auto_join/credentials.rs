@@ -1,0 +1,99 @@
+//! The password and the certificates with which a process joins a cluster or follows a source.
+//! Background threads read the files, because the callers also serve ports.
+
+use anyhow::anyhow;
+use etch_client::Tls;
+use etch_config::Config;
+use etch_tls::Reloader;
+
+/// The contents of the files with the password and the certificates. A file that cannot be read has none.
+pub type CredentialFiles = [Option<Vec<u8>>; 6];
+
+/// The credentials of the `--auto-join-*` flags. While a file hangs, its last contents are used.
+pub struct Credentials {
+    passwords: Reloader<Result<Vec<String>, String>>,
+    /// The settings for the client ports of the voters.
+    pub(super) tls: Tls,
+    files: Reloader<CredentialFiles>,
+}
+
+impl Credentials {
+    /// Reads the files for the first time.
+    ///
+    /// # Errors
+    /// A certificate or key cannot be used, or a thread cannot be started.
+    pub fn new(config: &Config) -> anyhow::Result<Self> {
+        let flags = &config.auto_join;
+        let passwords = if flags.password_file.is_empty() {
+            Reloader::constant(Ok(Vec::new()))
+        } else {
+            let config = config.clone();
+            let read = move || config.join_passwords().map_err(|why| why.to_string());
+            Reloader::start(read(), None, read)?
+        };
+        let files = Reloader::constant(CredentialFiles::default());
+        if !config.mode().joins_by_itself() {
+            return Ok(Self { passwords, tls: Tls::new(), files });
+        }
+        let paths = [
+            &flags.password_file,
+            &flags.cert,
+            &flags.key,
+            &flags.cacert,
+            &config.client_tls.options.cert_file,
+            &config.peer_tls.options.cert_file,
+        ]
+        .map(String::clone);
+        let has_files = paths.iter().any(|path| !path.is_empty());
+        let read = move || paths.each_ref().map(|path| etch_tls::read_file(path.as_ref()).ok());
+        let files = if has_files { Reloader::start(read(), None, read)? } else { files };
+        Ok(Self { passwords, tls: tls(config)?, files })
+    }
+
+    /// Returns the candidates for root's password. See [`Config::join_passwords`].
+    ///
+    /// # Errors
+    /// The password file cannot be used.
+    pub async fn passwords(&self) -> anyhow::Result<Vec<String>> {
+        self.passwords.fresh().await.map_err(anyhow::Error::msg)
+    }
+
+    /// Returns root's password, if there is a password file.
+    ///
+    /// # Errors
+    /// The password file cannot be used.
+    pub async fn password(&self) -> anyhow::Result<Option<String>> {
+        Ok(self.passwords().await?.into_iter().next())
+    }
+
+    /// Returns the contents of all files, so that the caller can notice a change.
+    pub async fn files(&self) -> CredentialFiles {
+        self.files.fresh().await
+    }
+
+    /// Checks that the files can be used now, as a process that restarts must use them.
+    pub(super) async fn check(&self) -> anyhow::Result<()> {
+        if self.tls != Tls::new() {
+            self.tls.reload().await.map_err(invalid_tls)?;
+        }
+        self.passwords().await.map(drop)
+    }
+}
+
+fn tls(config: &Config) -> anyhow::Result<Tls> {
+    let flags = &config.auto_join;
+    let mut tls = Tls::new();
+    if !flags.cert.is_empty() {
+        tls = tls.identity_files(&flags.cert, &flags.key);
+    }
+    if !flags.cacert.is_empty() {
+        tls = tls.ca_file(&flags.cacert);
+    } else if config.client_tls.is_self_signed() {
+        tls = tls.dangerously_skip_verify();
+    }
+    if tls == Tls::new() { Ok(tls) } else { tls.in_background(Tls::load).map_err(invalid_tls) }
+}
+
+fn invalid_tls(why: etch_client::Error) -> anyhow::Error {
+    anyhow!("TLS for member calls: {why}")
+}
