@@ -125,6 +125,51 @@ func TestInspectNoticesAForcedCluster(t *testing.T) {
 	}
 }
 
+// TestInspectNoticesAnotherInstallation: both servers have the same IDs, and have compacted their history. They have
+// no row at the same revision.
+func TestInspectNoticesAnotherInstallation(t *testing.T) {
+	t.Parallel()
+	var backups []string
+	for _, keys := range []string{"kept a a a a a a a a", "b b b"} {
+		_, client := etch(t)
+		var revision int64
+		for _, key := range strings.Fields(keys) {
+			revision = putValue(t, client, key, "")
+		}
+		ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+		backups = append(backups, savedSnapshot(t, client))
+	}
+	if rows, warnings := inspectCopies(t, backups...); !strings.Contains(warnings, "cannot come from one log") {
+		t.Errorf("the copies are ordered: %v\n%s", rows, warnings)
+	}
+}
+
+// TestInspectAfterReplacedMembers: the table of members looks as after a recovery that has kept the revision.
+func TestInspectAfterReplacedMembers(t *testing.T) {
+	t.Parallel()
+	c := runCluster(t, []string{"etch", "etch"}, "--strict-reconfig-check=false")
+	client := newClient(t, c.members[0])
+	backUp := func(value string) string { putValue(t, client, "key", value); return savedSnapshot(t, client) }
+	orders := func(want string, paths ...string) {
+		t.Helper()
+		rows, warnings := inspectCopies(t, paths...)
+		var got []string
+		for _, row := range rows {
+			got = append(got, row.Order)
+		}
+		if strings.Join(got, ",") != want || (warnings != "") != strings.Contains(want, "cannot") {
+			t.Errorf("want %s, got %v\n%s", want, rows, warnings)
+		}
+	}
+	monday := backUp("monday")
+	c.remove(t, 1)
+	orders(",newest", monday, backUp("tuesday"))
+	ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), putValue(t, client, "key", ""), clientv3.WithCompactPhysical()))
+	wednesday := backUp("wednesday")
+	orders("cannot be ordered,cannot be ordered", monday, wednesday)
+	orders("cannot be ordered,,newest", monday, wednesday, backUp("thursday"))
+}
+
 // TestSmallBumpAfterALargeBump: a compaction deletes the row of the first bump, and the members must still
 // count the same recoveries.
 func TestSmallBumpAfterALargeBump(t *testing.T) {

@@ -3,15 +3,18 @@
 //!
 //! Each change is a [`Batch`] for one commit, so that a file has all of it or nothing.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::hash::BuildHasher as _;
 use std::io;
 
 use bytes::Bytes;
+use etch_api::internal::{RequestKind, decode_entry};
 use etch_api::pb::mvccpb::KeyValue;
+use etch_api::pb::raftpb::{Entry, EntryType};
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use prost::Message as _;
 
+use crate::auth::changes_auth;
 pub use crate::auth::enable_root;
 use crate::members::{Member, key_of};
 use crate::meta::{
@@ -64,12 +67,28 @@ pub fn revision(snapshot: &Snapshot) -> io::Result<i64> {
     mvcc::stored_revision(snapshot, latest_revision(snapshot)?.max(1))
 }
 
+/// The revision up to which the history is compacted, or 0.
+pub fn compacted_revision(snapshot: &Snapshot) -> io::Result<i64> {
+    mvcc::stored_revision(snapshot, 0)
+}
+
+/// Whether a log entry is a request that can change keys, leases, users or roles.
+pub fn is_write(entry: &Entry) -> bool {
+    use RequestKind::{DeleteRange, LeaseGrant, LeaseRevoke, Put, Txn};
+
+    let data = entry.data.as_ref().filter(|_| entry.r#type() == EntryType::EntryNormal);
+    data.and_then(|data| decode_entry(data).ok()?.kind).is_some_and(|kind| {
+        matches!(kind, Put | DeleteRange | Txn | LeaseGrant | LeaseRevoke) || changes_auth(kind)
+    })
+}
+
 /// Whether `snapshot` has the last 1,000 writes that `other` has up to `revision`. A write that
 /// `snapshot` may have compacted need not be there. Two histories that have forked before
 /// `revision` differ in these writes.
 pub fn has_last_writes(snapshot: &Snapshot, other: &Snapshot, revision: i64) -> io::Result<bool> {
     const COMPARED: usize = 1000;
-    let compacted = mvcc::stored_revision(snapshot, 0)?;
+    let compacted = compacted_revision(snapshot)?;
+    let mut seen = BTreeSet::new();
     let mut rows = other.cursor(Bucket::Key)?;
     let mut row = match rows.seek(&Revision::new(revision.saturating_add(1), 0).encode())? {
         Some(_) => rows.prev()?,
@@ -77,9 +96,16 @@ pub fn has_last_writes(snapshot: &Snapshot, other: &Snapshot, revision: i64) -> 
     };
     for _ in 0..COMPARED {
         let Some((key, value)) = row else { break };
+        let theirs = mvcc::KeyValue::decode(value);
+        // The row that a revision bump writes has no key.
+        let is_newest = theirs.as_ref().is_some_and(|kv| !kv.key.is_empty() && seen.insert(kv.key));
         let agrees = match snapshot.get(Bucket::Key, key)? {
-            Some(ours) => mvcc::KeyValue::decode(ours) == mvcc::KeyValue::decode(value),
-            None => Revision::decode(key).is_some_and(|(at, _)| at.main <= compacted),
+            Some(ours) => mvcc::KeyValue::decode(ours) == theirs,
+            None => Revision::decode(key).is_some_and(|(at, is_deleted)| {
+                // No compaction up to `revision` removes the value that a key has at `revision`.
+                let is_kept = is_newest && !is_deleted && compacted <= revision;
+                at.main <= compacted && !is_kept
+            }),
         };
         if !agrees {
             return Ok(false);

@@ -82,6 +82,15 @@ pub fn must_exist(path: &Path) -> Result<(), Failure> {
         .map_err(|e| Failure::new(exit::ERROR, go::io_error("stat", path, &e)))
 }
 
+/// Formats a path as one word of a shell command that a message suggests.
+pub fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// Whether `path` is a directory. False if it does not exist.
 pub fn is_dir(path: &Path) -> Result<bool, Failure> {
     let metadata = absent_as_none(std::fs::metadata(path))

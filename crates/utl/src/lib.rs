@@ -58,7 +58,7 @@ pub fn program(name: &'static str) -> Program {
     let snapshot = Command::parent(
         "snapshot <subcommand>",
         "Manages etcd node snapshots",
-        vec![restore::command(), status::command()],
+        vec![restore::command(name != "etcdutl"), status::command()],
     );
     let mut ours = vec![
         bump_amount::command(),
@@ -107,7 +107,7 @@ pub fn run(name: &'static str, words: &[String]) -> u8 {
 
 /// `snapshot status` and `snapshot restore` as etcdctl had them before 3.6, for `etchctl`.
 pub fn snapshot_commands() -> Vec<Command> {
-    vec![restore::command(), status::command()]
+    vec![restore::command(true), status::command()]
 }
 
 /// Returns the v2-to-v3 `migrate` command that etcdctl had before 3.5, for `etchctl`. It is

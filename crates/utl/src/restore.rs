@@ -23,19 +23,25 @@ use etch_state::members::{Member, cluster_id};
 use etch_state::{offline, raise};
 use serde_json::json;
 
-use crate::{exit, failed, files, log, torn};
+use crate::{bump_amount, exit, failed, files, log, salvage, torn};
 
-/// Defines the `snapshot restore` command.
-pub fn command() -> Command {
+/// Defines the `snapshot restore` command. `is_own` is false under the names of etcd's tools.
+pub fn command(is_own: bool) -> Command {
     Command::new(
         "restore <filename> --data-dir {output dir} [options]",
         "Restores an etcd member snapshot to an etcd directory",
         run,
     )
-    .flags(flags())
+    .flags(flags(is_own))
 }
 
-fn flags() -> Vec<Flag> {
+fn flags(is_own: bool) -> Vec<Flag> {
+    let bump = match is_own {
+        true => {
+            "How much to increase the latest revision after restore; 0 keeps the revision. Required for several members: see `etchutl bump-amount` (default for a single server: an amount from the clock)"
+        }
+        false => "How much to increase the latest revision after restore",
+    };
     vec![
         Flag::text("data-dir", "", "Path to the output data directory"),
         Flag::text("wal-dir", "", "Path to the WAL directory (use --data-dir if none given)"),
@@ -64,7 +70,7 @@ fn flags() -> Vec<Flag> {
             10_737_418_240,
             "Initial memory map size of the database in bytes. It uses the default value if not defined or defined to 0",
         ).with_units(),
-        Flag::uint("bump-revision", 0, "How much to increase the latest revision after restore"),
+        Flag::uint("bump-revision", 0, bump),
         Flag::switch(
             "mark-compacted",
             "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0, disallowed otherwise)",
@@ -97,7 +103,8 @@ struct Restore {
     members: Vec<Member>,
     us: Member,
     skip_hash_check: bool,
-    bump_revision: u64,
+    /// The amount by which the revision is raised. `None` takes the amount from the clock.
+    bump_revision: Option<u64>,
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
@@ -110,7 +117,15 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let why = "--mark-compacted required if --revision-bump > 0";
         return Err(Failure::new(exit::BAD_ARGS, why));
     }
+    let is_own = matches.program.has_own_name();
+    let bump = (!is_own || matches.is_given("bump-revision")).then_some(bump);
     let restore = Restore::plan(source, bump, matches).map_err(failed)?;
+    if bump.is_none() && restore.members.len() > 1 {
+        return Err(needs_amount(source));
+    }
+    if is_own {
+        salvage::check_needs_no_log(&restore.source)?;
+    }
     let fields = [
         ("path", json!(restore.source)),
         ("wal-dir", json!(restore.wal_dir())),
@@ -124,9 +139,21 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns the error for a restore of several members without `--bump-revision`. Each member's clock
+/// would give another revision.
+fn needs_amount(source: &str) -> Failure {
+    let source = files::shell_word(Path::new(source));
+    let why = format!(
+        "a restore for several members needs --bump-revision, with the same number on all members. Run this command \
+         once:\n  etchutl bump-amount {source}\nThen repeat the restore on each member with `--bump-revision NUMBER \
+         --mark-compacted`. `--bump-revision 0` keeps the revision, but watching clients can then miss changes"
+    );
+    Failure::new(exit::BAD_ARGS, why)
+}
+
 impl Restore {
     /// Validates the flags and the target directories, before anything is written.
-    fn plan(source: &str, bump_revision: u64, matches: &Matches) -> anyhow::Result<Self> {
+    fn plan(source: &str, bump_revision: Option<u64>, matches: &Matches) -> anyhow::Result<Self> {
         let members = members(matches)?;
         let name = matches.text("name");
         let us = members
@@ -259,8 +286,14 @@ impl Restore {
         let snapshot = bolt.snapshot();
         log::info("utl/restore.rs", "Trimming membership information from the backend...", &[]);
         let mut batch = self.new_directory().rewrite(&snapshot)?;
-        if self.bump_revision > 0 {
-            self.bump(&snapshot, &mut batch)?;
+        match self.bump_revision {
+            Some(0) => {}
+            Some(amount) => bump(&snapshot, amount, &mut batch)?,
+            None => bump_amount::by_clock(&snapshot)
+                .and_then(|amount| bump(&snapshot, amount, &mut batch))
+                .map_err(|why| {
+                    anyhow!("cannot raise the revision: {why}. To keep the revision, add --bump-revision 0")
+                })?,
         }
         bolt.commit(&mut batch)?;
         let cluster = format!("{:x}", cluster_id(&self.members));
@@ -274,19 +307,6 @@ impl Restore {
             ];
             log::info("utl/restore.rs", "added member", &fields);
         }
-        Ok(())
-    }
-
-    fn bump(&self, snapshot: &backend::Snapshot, batch: &mut Batch) -> anyhow::Result<()> {
-        let (old, new) = offline::bump_revision(snapshot, self.bump_revision, batch)?;
-        raise::record_bump(snapshot, new, batch)?;
-        let fields = [
-            ("latest-revision", json!(old)),
-            ("bump-amount", json!(self.bump_revision)),
-            ("new-latest-revision", json!(new)),
-        ];
-        log::info("utl/restore.rs", "bumping latest revision", &fields);
-        log::info("utl/restore.rs", "marking revision compacted", &[("revision", json!(new))]);
         Ok(())
     }
 
@@ -306,6 +326,19 @@ impl Restore {
         let named = go::quote(named.to_string_lossy().as_ref());
         Err(anyhow!("expected {named} to be empty, got [{}]", names.join(" ")))
     }
+}
+
+fn bump(snapshot: &backend::Snapshot, amount: u64, batch: &mut Batch) -> io::Result<()> {
+    let (old, new) = offline::bump_revision(snapshot, amount, batch)?;
+    raise::record_bump(snapshot, new, batch)?;
+    let fields = [
+        ("latest-revision", json!(old)),
+        ("bump-amount", json!(amount)),
+        ("new-latest-revision", json!(new)),
+    ];
+    log::info("utl/restore.rs", "bumping latest revision", &fields);
+    log::info("utl/restore.rs", "marking revision compacted", &[("revision", json!(new))]);
+    Ok(())
 }
 
 /// Returns the error for a `member` directory that cannot be created. It names the topmost missing
@@ -371,7 +404,7 @@ mod tests {
             members: vec![us.clone()],
             us,
             skip_hash_check: true,
-            bump_revision: 0,
+            bump_revision: Some(0),
         };
         let why = restore.run().expect_err("the log is there").to_string();
         assert!(why.ends_with(r#"to be empty, got ["0.wal"]"#), "{why}");

@@ -80,6 +80,30 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     etch_cli::print(format!("{losses}{lost_entries}Snapshot saved at {target}\n").as_bytes())
 }
 
+/// Fails if `database` is in a member's directory, and the WAL beside it has writes that the file
+/// lacks. Files that cannot be read are no reason to fail.
+pub fn check_needs_no_log(database: &Path) -> Result<(), Failure> {
+    let find_data_dir = || {
+        // Lossy: the caller reports a path that cannot be opened.
+        let path = fs::canonicalize(database).ok().filter(|path| path.ends_with("snap/db"))?;
+        let member = path.parent()?.parent()?;
+        let data_dir = if member.ends_with("member") { member.parent()? } else { member };
+        let root = backend::open_read_only(files::disk().as_ref(), &path).ok()?;
+        let applied = offline::consistent_index(&root).ok()?;
+        let wal_dir = member.join("wal");
+        let entries = log_after(data_dir, &wal_dir, applied)
+            .map_or_else(|_| entries_before_damage(&wal_dir, applied), |log| log.entries);
+        entries.iter().any(offline::is_write).then(|| files::shell_word(data_dir))
+    };
+    find_data_dir().map_or(Ok(()), |data_dir| {
+        Err(failed(format!(
+            "{} lacks newer writes that are in the write-ahead log beside it. Save all writes with `etchutl salvage \
+             {data_dir} FILE`, and restore that file",
+            database.display()
+        )))
+    })
+}
+
 /// Reads the WAL entries after the index `applied`. Includes entries beyond the recorded commit
 /// index, which can lag behind acknowledged writes.
 pub fn log_after(data_dir: &Path, wal_dir: &Path, applied: u64) -> anyhow::Result<wal::Recovered> {

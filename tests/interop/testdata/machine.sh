@@ -135,7 +135,7 @@ lose_disk() {
 restore_from() {
   . "$MACHINE/etc/default/etcd"
   rm -r "$MACHINE/var/lib/etcd"
-  etchutl snapshot restore "$1" --data-dir "$MACHINE/var/lib/etcd" --name "$ETCD_NAME" \
+  etchutl snapshot restore "$1" --data-dir "$MACHINE/var/lib/etcd" --name "$ETCD_NAME" --bump-revision 0 \
     --initial-cluster "$ETCD_INITIAL_CLUSTER" --initial-advertise-peer-urls "$ETCD_INITIAL_ADVERTISE_PEER_URLS"
 }
 

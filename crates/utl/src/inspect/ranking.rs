@@ -108,13 +108,22 @@ fn group_by_history(copies: &[StoredCopy]) -> Vec<Vec<&StoredCopy>> {
 fn compare(a: &StoredCopy, b: &StoredCopy) -> Result<Ordering, Unordered> {
     let order = a.position.compare(&b.position)?;
     let (first, last) = if a.position.applied < b.position.applied { (a, b) } else { (b, a) };
+    let revision = first.position.revision;
     let continues = || -> io::Result<bool> {
         Ok(auth::revision_in(&last.database)? >= auth::revision_in(&first.database)?
-            && offline::has_last_writes(&last.database, &first.database, first.position.revision)?)
+            && offline::has_last_writes(&last.database, &first.database, revision)?
+            && offline::has_last_writes(&first.database, &last.database, revision)?)
     };
     // Data that cannot be read does not confirm the order.
     if !continues().unwrap_or(false) {
         return Err(Unordered::Contradiction);
+    }
+    // Replaced members look like a recovery. That does not matter if the check above has found the
+    // very last write of `first` in `last`.
+    let has_all_writes = first.position.index == first.position.applied
+        && offline::compacted_revision(&last.database).is_ok_and(|compacted| compacted < revision);
+    if has_all_writes {
+        return Ok(order);
     }
     match has_removed_voters(&last.database, &first.database) {
         Ok(false) => Ok(order),
@@ -131,21 +140,30 @@ fn has_removed_voters(later: &Snapshot, earlier: &Snapshot) -> io::Result<bool> 
     Ok(removed > 0 && voters().count() - removed <= 1)
 }
 
-/// Returns the mark of each copy of one history, and a warning if no copy is the newest.
+/// Returns the mark of each copy of one history, and a warning if a copy cannot be ordered.
 fn rank(copies: &[&StoredCopy]) -> (Vec<&'static str>, Option<String>) {
     let orders: Vec<Vec<_>> =
         copies.iter().map(|a| copies.iter().map(|b| (b, compare(a, b))).collect()).collect();
     let mut marks = vec![""; copies.len()];
     let mut warning = None;
-    let others =
-        |at: usize| orders[at].iter().enumerate().filter(move |(i, _)| *i != at).map(|(_, o)| o);
-    let is_newest = |at| others(at).all(|(_, order)| order.is_ok_and(Ordering::is_ge));
+    let others = |at: usize| orders[at].iter().enumerate().filter(move |(i, _)| *i != at);
+    let is_newest = |at: usize| {
+        // A copy from before the removal of its voters leaves the order of the later copies intact.
+        let mut rivals = others(at)
+            .filter(|(_, (other, order))| {
+                *order != Err(Unordered::RemovedVoters)
+                    || other.position.applied >= copies[at].position.applied
+            })
+            .peekable();
+        (copies.len() == 1 || rivals.peek().is_some())
+            && rivals.all(|(_, (_, order))| order.is_ok_and(Ordering::is_ge))
+    };
     let has_newest = (0..copies.len()).any(is_newest);
     for (at, copy) in copies.iter().enumerate() {
         if is_newest(at) {
             marks[at] = "newest";
-        } else if !has_newest
-            && let Some((other, Err(why))) = others(at).find(|(_, order)| order.is_err())
+        } else if let Some((_, (other, Err(why)))) =
+            others(at).find(|(i, (_, order))| order.is_err() && (!has_newest || is_newest(*i)))
         {
             marks[at] = "cannot be ordered";
             let (a, b) = (copy.path.display(), other.path.display());
