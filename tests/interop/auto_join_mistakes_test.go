@@ -175,7 +175,7 @@ func TestAutoJoinRecoversFromARemovedMember(t *testing.T) {
 	t.Parallel()
 	password := filepath.Join(t.TempDir(), "password")
 	renew(t, password, []byte("secret"))
-	c := runAutoCluster(t, 2, "--auto-join-password-file="+password, "--bcrypt-cost=4")
+	c := runOpenAutoCluster(t, 2, "--auto-join-password-file="+password, "--bcrypt-cost=4")
 	c.enableAuth(t, "secret")
 	c.access.Username, c.access.Password = "root", "secret"
 	client, id := c.clientExcept(t, 1), c.awaitVoters(t, c.places())[1]

@@ -54,7 +54,7 @@ func TestClusterCommands(t *testing.T) {
 	clusterPrints(t, c, 1, "m0 does not answer", "init", peer, "--wait-timeout=1s")
 	c.launch(t, 0)
 	clusterPrints(t, c, 1, "the snapshot cannot be used", "init", peer, "--snapshot="+altered)
-	clusterPrints(t, c, 1, "`etchctl cluster init --enable-auth` creates a cluster", "status", peer)
+	clusterPrints(t, c, 1, "`etchctl cluster init` creates a cluster", "status", peer)
 	c.found(t, "--snapshot="+snapshot, "--enable-auth")
 	clusterPrints(t, c, 0, "exists already. Nothing was changed.", "init", peer)
 	clusterPrints(t, c, 0, "exists already", "init", peer, "--enable-auth")

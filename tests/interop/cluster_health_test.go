@@ -26,7 +26,7 @@ func TestHealthShowsWhatWillFailLater(t *testing.T) {
 	for i := range 2 {
 		c.relaunch(t, i, "--auto-join-file="+list)
 	}
-	c.found(t)
+	c.found(t, "--enable-auth=false")
 	status := func(code int, text string) { t.Helper(); clusterPrints(t, c, code, text, "status", peer) }
 	ctl := func(words ...string) {
 		until(t, words[0], func() error {

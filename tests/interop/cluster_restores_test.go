@@ -82,7 +82,7 @@ func TestTokenFromBeforeARestoreIsRefused(t *testing.T) {
 	t.Parallel()
 	password := filepath.Join(t.TempDir(), "password")
 	fine(t, os.WriteFile(password, []byte("root"), 0o600))
-	c := runAutoCluster(t, 2, "--bcrypt-cost=4", "--auto-join-password-file="+password)
+	c := runOpenAutoCluster(t, 2, "--bcrypt-cost=4", "--auto-join-password-file="+password)
 	before := connect(t, c.members[0])
 	root := before.enableAuth(t)
 	for range 200 {

@@ -42,6 +42,15 @@ func runAutoCluster(t testing.TB, n int, args ...string) *cluster {
 	return c
 }
 
+// runOpenAutoCluster is runAutoCluster for members that have a password file. It leaves authentication off.
+func runOpenAutoCluster(t testing.TB, n int, args ...string) *cluster {
+	t.Helper()
+	c := newAutoCluster(t, n, args...)
+	c.launch(t, c.places()...)
+	c.found(t, "--enable-auth=false")
+	return c
+}
+
 // configureAuto sets the flags of a member with --auto-join. One of the given flags must name its list.
 func (c *cluster) configureAuto(i int, flags ...string) {
 	s, scheme := c.members[i], "http://"

@@ -48,20 +48,18 @@ func (s secureSite) awaits(command, text string) {
 	})
 }
 
-// Scripts for released versions create an open cluster, and add root afterwards. They keep working, with warnings.
+// A script can create an open cluster, and add root afterwards. It gets warnings until authentication is on.
 func TestSecureSetupWarnsUntilAuthenticationIsOn(t *testing.T) {
 	t.Parallel()
 	s := newSecureSite(t)
 	s.prints("echo m1=https://10.0.0.11:2380 > members", "")
 	s.prints("etch --certs-dir certs/m1 --auto-join-file members --auto-join-password-file certs/m1/password"+secureMember+" &", "")
 	const status = "etchctl cluster status" + onSecurePeerPort
-	// The member's own reason is also what its log and its refusals of clients say.
-	s.awaits(status, "; add --enable-auth")
-	s.awaits(status, "`etchctl cluster init --enable-auth`")
+	s.awaits(status, "`etchctl cluster init` creates")
 
 	const warning = "Authentication is off, although the members have a password file"
-	s.prints("etchctl cluster init"+onSecurePeerPort, "Warning: "+warning)
-	s.prints("etchctl cluster init"+onSecurePeerPort, "Warning: "+warning)
+	s.prints("ETCDCTL_ENABLE_AUTH=false etchctl cluster init"+onSecurePeerPort, "m1 votes")
+	s.prints("etchctl cluster init"+onSecurePeerPort, "exists already")
 	s.prints(status, warning)
 	s.prints(asSecureRoot+"user add shop --no-password --grant-prefix shop/", "Warning: authentication is off")
 

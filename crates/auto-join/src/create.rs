@@ -59,7 +59,8 @@ pub fn check_may_create(survey: &Survey) -> Result<Vec<u64>, CreateError> {
     if let Some(url) = survey.answers.keys().find(is_removed) {
         return Err(CreateError::Refused(format!(
             "{} has data of a cluster (removed). To use the data, add that member to the list of every member and \
-             run `etchctl cluster recover`. To discard the data, stop that member and move its data directory away",
+             run `etchctl cluster recover`. To discard the data, stop that member, and move its data directory and any \
+             --wal-dir away",
             survey.name(url)
         )));
     }
@@ -105,7 +106,7 @@ fn check_empty(survey: &Survey, Entry { name, url }: &Entry) -> Result<u64, Crea
     match status.state {
         State::Empty => Ok(status.instance),
         State::Damaged => Err(Refused(format!(
-            "{name} has data of a cluster ({}); to discard the data, move its data directory away",
+            "{name} has data of a cluster ({}); to discard the data, move its data directory and any --wal-dir away",
             status.state.name()
         ))),
         state => Err(NotYet(format!("{name} is {}", state.name()))),

@@ -43,6 +43,13 @@ pub enum PlanError {
         /// The name of that survivor.
         name: String,
     },
+    /// The cluster runs without `--auto-join`.
+    #[error(
+        "the members run without --auto-join, which this command needs. If the missing members have lost their data, \
+         stop all members, find the newest copy with `etchutl inspect`, and run `etchutl recover` on its data \
+         directory. Start that member, and add the others again with `etchctl member add`"
+    )]
+    NoAutoJoin,
     /// Any other cause, with the message for the operator.
     #[error("{0}")]
     Refused(String),
@@ -73,6 +80,9 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
     });
     mutant!(RecoversFromLaggard, best = survivors().min_by_key(|(.., m)| m.last_index));
     let Some((url, status, chosen)) = best else {
+        if lacks_auto_join(survey) {
+            return Err(PlanError::NoAutoJoin);
+        }
         return Err(PlanError::Refused(
             "no member that answers has data; list the removed members that still have \
          data, or restore a backup with \
@@ -97,6 +107,9 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
         chosen,
         &survivors().map(|(.., member)| member).collect::<Vec<_>>(),
     )?;
+    if lacks_auto_join(survey) {
+        return Err(PlanError::NoAutoJoin);
+    }
     if status.mode != Mode::AutoJoin || !status.list.has_url(url) {
         return Err(PlanError::NotManaged { name: survey.name(url).into() });
     }
@@ -116,6 +129,14 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
         lost: labels(lost.into_iter().filter(|row| row.id != chosen.id)),
         code: format!("{:08x}", crc32c::crc32c(&bytes)),
     })
+}
+
+/// Whether the cluster is known to run without `--auto-join`. An observer has a list in such a
+/// cluster too.
+fn lacks_auto_join(survey: &Survey) -> bool {
+    let has =
+        |mode| survey.answers.values().filter_map(ProbeResult::status).any(|s| s.mode == mode);
+    survey.list.entries().is_empty() || has(Mode::Manual) && !has(Mode::AutoJoin)
 }
 
 /// Fails if the chosen member's data may be wrong. All members will copy this data, so no later
@@ -184,6 +205,9 @@ fn check_comparable(survey: &Survey) -> Result<(), PlanError> {
     for (url, answer) in &survey.answers {
         let name = survey.name(url);
         match answer {
+            ProbeResult::Etcd(_) if lacks_auto_join(survey) => {
+                return Err(PlanError::NoAutoJoin);
+            }
             ProbeResult::Etcd(_) => {
                 return Err(PlanError::Refused(format!(
                     "{name} runs etcd, which does not tell where its log ends; start etch with --auto-join on its \

@@ -149,6 +149,19 @@ fn recovery_is_refused_unless_the_quorum_is_lost_and_all_survivors_compare() {
 }
 
 #[test]
+fn a_cluster_without_auto_join_is_sent_to_the_offline_tool() {
+    let a = || etch(Status { mode: Mode::Manual, list: List::default(), ..voter("a", 2, 5) });
+    let why = |answers| {
+        plan_recovery(&Survey { list: List::default(), ..survey(answers) }).unwrap_err().to_string()
+    };
+    for b in [silent(), etcd()] {
+        let why = why([a(), b, silent()]);
+        assert!(why.contains("`etchutl recover`") && !why.contains("give up"), "{why}");
+    }
+    assert!(why([a(), etch(voter("b", 2, 4)), silent()]).contains("are a majority"));
+}
+
+#[test]
 fn the_status_of_a_later_release_is_never_taken_for_empty() {
     let status: Status = serde_json::from_str(r#"{"state":"new","mode":"new","more":1}"#).unwrap();
     assert_eq!((status.state, status.mode), (State::Starting, Mode::Manual));

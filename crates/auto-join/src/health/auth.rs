@@ -8,8 +8,8 @@ const HOW_TO_ENABLE: &str = "Add users for root and for your applications. Membe
 
 impl Survey {
     /// Returns `true` if a process has `--auto-join-password-file`. The operator then expects
-    /// authentication, so any advice to run `cluster init` must include `--enable-auth`.
-    pub(crate) fn has_password_file(&self) -> bool {
+    /// authentication.
+    pub fn has_password_file(&self) -> bool {
         self.checks().any(|checks| checks.has_password_file)
     }
 

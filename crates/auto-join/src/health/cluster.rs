@@ -51,7 +51,8 @@ fn leader(view: &View<'_>, out: &mut Judgment) {
     } else if view.lists().next().is_some() {
         "Start or reconnect the others. Only if their data is lost, run `etchctl cluster recover`."
     } else {
-        "Start or reconnect the others. Only if their data is lost, recover the cluster by hand."
+        "Start or reconnect the others. Only if their data is lost, stop all members, and run `etchutl recover` on the \
+         newest copy."
     };
     let count = format!(": {up} of {all} voters answer with their data");
     let text = format!("There is no leader{}.", if all > 0 { &count } else { "" });
@@ -65,13 +66,10 @@ fn no_data(view: &View<'_>, out: &mut Judgment) {
         status.reason.is_none() || status.reason_of(ReasonKind::AwaitsInit).is_some()
     });
     if all_agree && check_may_create(view.survey).is_ok_and(|all| !all.is_empty()) {
-        let flag = if view.survey.has_password_file() { " --enable-auth" } else { "" };
-        out.problem(format!(
-            "No member that answers has data. `etchctl cluster init{flag}` creates a cluster."
-        ))
-        .advise(
-            "If there was one, check the volumes first, and give --snapshot or --from-archive.",
-        );
+        out.problem("No member that answers has data. `etchctl cluster init` creates a cluster.")
+            .advise(
+                "If there was one, check the volumes first, and give --snapshot or --from-archive.",
+            );
     } else {
         out.problem("No member that answers has data.");
     }

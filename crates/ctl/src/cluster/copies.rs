@@ -20,7 +20,7 @@ const SAVE_REPLICA: &str = "If the command fails, restart the replica, and copy 
     replica/previous.db from its data directory.";
 /// How to continue with the data of the archive.
 const RESTORE_ARCHIVE: &str = "check the archive with `etch archive verify`, stop all members, move \
-    their data directories away, start them, and run `etchctl cluster init --from-archive`.";
+    their data directories and any --wal-dir away, start them, and run `etchctl cluster init --from-archive`.";
 
 /// The running copies of the data outside of the members.
 pub struct Copies {

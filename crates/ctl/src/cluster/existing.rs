@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use etch_auto_join::health::{Archive, View, Vitals};
-use etch_auto_join::{Evidence, InitQuery, MemberStatus, Survey};
+use etch_auto_join::{Evidence, InitQuery, MemberStatus, Mode, Survey};
 use etch_cli::Failure;
 use etch_client::EtcdError;
 
@@ -16,8 +16,12 @@ use crate::wait::{Attempt, Wait};
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// What older releases add to the revision in a restore.
 const OLD_RESTORE_RAISE: i64 = 1_000_000_000;
-const HOW_TO_REPLACE: &str = "To replace its data, stop all members, move their data directories away, start them, and \
-    repeat this command";
+const HOW_TO_REPLACE: &str = "To replace its data, stop all members, move their data directories and any --wal-dir \
+    away, start them, and repeat this command";
+/// The same for members without `--auto-join`, which would create an empty cluster if they started without data.
+const HOW_TO_REPLACE_BY_HAND: &str = "Members without --auto-join cannot use this command. To replace their data, stop \
+    all members, move their data directories and any --wal-dir away, and run `etchutl snapshot restore` for each \
+    member before you start it. `etch archive restore` writes a snapshot of an archive";
 
 /// The cluster that `cluster init` was asked to create.
 pub struct RequestedCluster<'a> {
@@ -76,6 +80,13 @@ pub fn restored_from(survey: &Survey) -> Option<&str> {
     survey.running().find_map(|(.., member)| member.restored_from.as_deref())
 }
 
+/// Returns the advice on how to replace the data of the running members.
+fn how_to_replace(survey: &Survey) -> &'static str {
+    let is_manual = survey.list.entries().is_empty()
+        || survey.running().any(|(_, status, _)| status.mode == Mode::Manual);
+    if is_manual { HOW_TO_REPLACE_BY_HAND } else { HOW_TO_REPLACE }
+}
+
 /// Checks that the cluster was restored from `source`, or already has that data.
 fn check_restored(
     survey: &Survey,
@@ -100,7 +111,7 @@ fn check_restored(
         Some(other) => format!("it was not restored from {source}, but from {other}"),
         None => "it was not restored".into(),
     };
-    Err(Attempt::new(wanted.mismatch(format!("{why}. {HOW_TO_REPLACE}")), wants_latest))
+    Err(Attempt::new(wanted.mismatch(format!("{why}. {}", how_to_replace(survey))), wants_latest))
 }
 
 /// Checks a cluster that was restored from `latest`, but is not known to continue the archive. The
@@ -110,7 +121,8 @@ fn check_still_latest(survey: &Survey, wanted: &RequestedCluster<'_>) -> Result<
         "it has no leader yet".to_owned()
     } else if archives(survey).any(|archive| archive.is_shared) {
         format!(
-            "the archive may have newer data than this cluster was restored from; see `etch archive list`. {HOW_TO_REPLACE}"
+            "the archive may have newer data than this cluster was restored from; see `etch archive list`. {}",
+            how_to_replace(survey)
         )
     } else if archives(survey).next().is_some() {
         "it was restored from the archive, but it has no backup yet, so it is not known whether the archive has newer data. \

@@ -48,7 +48,10 @@ const NORMAL_START: Duration = Duration::from_secs(20);
 /// The result of the request to create the cluster.
 enum Outcome {
     /// The first member has confirmed that it has created the cluster.
-    Created,
+    Created {
+        /// Whether authentication is on although the operator has not asked for it.
+        has_default_auth: bool,
+    },
     /// The cluster with this ID existed before the command.
     Existed(u64),
     /// All members were empty, a request got no response, and then the cluster with this ID existed.
@@ -60,7 +63,8 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let mut query = query(matches)?;
     let snapshot = Snapshot::open(matches)?;
     let peers = Peers::new(matches)?;
-    query.enables_auth |= peers.parts.matches.is_on("enable-auth");
+    // These matches include the environment variables.
+    query.enables_auth = peers.parts.matches.is_on("enable-auth");
     let query = &query;
     let source = query.source(snapshot.as_ref().map(|snapshot| snapshot.digest));
     let source = source.as_deref();
@@ -76,7 +80,6 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         Outcome::Existed(cluster) => {
             existing::check(&peers, wait, &wanted(cluster, false))?;
             let survey = votes::wait_for_existing(&peers, wait, cluster)?;
-            warn_if_auth_is_off(&survey);
             return print_existing(&survey, cluster, source);
         }
         Outcome::ProbablyCreated(cluster) => {
@@ -84,9 +87,14 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             print_line(&format!("Cluster {cluster:x} exists."))?;
             copies::print_restored(&survey)?;
         }
-        Outcome::Created => {
+        Outcome::Created { has_default_auth } => {
             wait = wait.quiet_for(NORMAL_START);
             print_founded(&peers, wait, listed)?;
+            if has_default_auth {
+                print_line(
+                    "Authentication is on. The password of root is in the members' password file.",
+                )?;
+            }
         }
     }
     listed.first().map_or(Ok(()), |founder| votes::wait(&peers, wait, &founder.url, listed))?;
@@ -97,11 +105,10 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         }
     }
     // After a restore from the archive, the first member's own warning has been printed already.
-    if !query.enables_auth
-        && query.moment.is_none()
-        && let Ok(survey) = peers.survey()
+    if snapshot.is_some()
+        && let Some(warning) = peers.survey().ok().and_then(|survey| survey.auth_warning())
     {
-        warn_if_auth_is_off(&survey);
+        eprintln!("Warning: {warning}\n  {}", warning.advice);
     }
     Ok(())
 }
@@ -115,7 +122,8 @@ fn create(
     snapshot: Option<&Snapshot>,
     record: &str,
 ) -> Result<(Survey, Outcome), Failure> {
-    let path = query.path();
+    let is_restored = snapshot.is_some() || query.moment.is_some();
+    let may_add_auth = !is_restored && !peers.parts.matches.is_given("enable-auth");
     let mut unanswered = 0;
     let mut password: Option<String> = None;
     wait.retry(|| {
@@ -130,6 +138,9 @@ fn create(
             Err(CreateError::Refused(why)) => return Err(Attempt::permanent(not_founded(why))),
         };
         check_record(record).map_err(|why| Attempt::permanent(not_founded(why.to_string())))?;
+        let has_default_auth = may_add_auth && survey.has_password_file();
+        let enables_auth = query.enables_auth || has_default_auth;
+        let path = InitQuery { enables_auth, ..query.clone() }.path();
         let post = |password: Option<&str>| {
             peers.post(&founder.url, request(&path, password), Upload::new(snapshot.cloned()))
         };
@@ -142,7 +153,9 @@ fn create(
             }
         }
         match answer {
-            Ok(CommandResponse { status: StatusCode::OK, .. }) => Ok((survey, Outcome::Created)),
+            Ok(CommandResponse { status: StatusCode::OK, .. }) => {
+                Ok((survey, Outcome::Created { has_default_auth }))
+            }
             Ok(CommandResponse { why, is_temporary, .. }) => {
                 Err(Attempt::new(not_founded(format!("{}: {why}", founder.name)), is_temporary))
             }
@@ -163,16 +176,6 @@ fn request(path: &str, password: Option<&str>) -> http::request::Builder {
     }
 }
 
-/// Warns if the members are prepared for authentication, but authentication is off.
-///
-/// A password file does not imply `--enable-auth`, because existing scripts create an open cluster
-/// and then add root themselves, which would fail with authentication on.
-fn warn_if_auth_is_off(survey: &Survey) {
-    if let Some(warning) = survey.auth_warning() {
-        eprintln!("Warning: {warning}\n  {}", warning.advice);
-    }
-}
-
 fn query(matches: &Matches) -> Result<InitQuery, Failure> {
     let is_restored = matches.is_given("from-archive");
     let is_empty = matches.is_on("empty");
@@ -188,7 +191,7 @@ fn query(matches: &Matches) -> Result<InitQuery, Failure> {
         return Err(bad_args("--timeline needs --from-archive"));
     }
     let moment = is_restored.then(|| absolute(moment, UtcDateTime::now()));
-    Ok(InitQuery { enables_auth: matches.is_on("enable-auth"), moment, timeline, is_empty })
+    Ok(InitQuery { moment, timeline, is_empty, ..InitQuery::default() })
 }
 
 /// Converts a relative time such as `-10m` to an absolute time, so that the restore point does not

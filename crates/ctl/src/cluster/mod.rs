@@ -34,7 +34,7 @@ pub fn command() -> Command {
                 Flag::text("from-archive", "", "start with the data of the members' archive, at the latest moment or at that of --from-archive=MOMENT").bare("latest"),
                 Flag::uint32("timeline", 0, "the timeline of --from-archive, if the archive has several histories"),
                 Flag::switch("empty", "start without data, although the members' archive has some or cannot be read"),
-                Flag::switch("enable-auth", "start with authentication on; root gets the password in the first member's --auto-join-password-file"),
+                Flag::switch("enable-auth", "start with authentication on; root gets the password in the first member's --auto-join-password-file (default: on for an empty cluster whose members have that file)"),
                 Flag::text("unless-exists", "", "create no cluster if this file exists; the file records that there was a cluster before"),
                 timeout.clone(),
             ]),
@@ -77,6 +77,9 @@ It first waits until every listed member answers that it is empty. The first mem
 A restore from the archive may take longer than --wait-timeout, as long as it makes progress.
 A restore warns if a running read replica or the archive is newer than the restored data, or cannot be compared with it.
 
+An empty cluster starts with authentication on if the members have root's password, unless you give --enable-auth=false.
+A restored cluster keeps the users and passwords of the backup, unless you give --enable-auth.
+
 If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster with a
 leader, all listed members are voters, and authentication is on for --enable-auth. A restore then succeeds only if the
 cluster was restored from the same snapshot or moment, or continues the archive whose latest moment is requested.";
@@ -103,6 +106,8 @@ runs and is listed joins again after a minute. In all other cases, just shorten 
 
 const RECOVER: &str = "Recovers a cluster that has permanently lost a majority. The command shows the survivors, chooses the survivor with the most
 advanced log, and asks for confirmation. That member becomes the only voter, and the others join it again.
+
+The members must run with --auto-join. For other clusters, use `etchutl recover`.
 
 Writes that only the lost members had are lost. Make sure that those members are off, not just unreachable.
 The plan also lists the running read replicas and the members' archive, and says whether they are newer than the survivor.
