@@ -63,7 +63,7 @@ fn txn(input: &[u8]) {
 
 /// Whether a line is a comparison or a request.
 fn is_valid(line: &[u8]) -> bool {
-    // Under this name, the parsers print no warning about ignored words.
+    // Under this name, the parsers also accept surplus words.
     let program = Rc::new(Program::new("etcdctl", Command::parent("etcdctl", "", Vec::new())));
     let matches =
         Matches { path: String::new(), flags: Vec::new(), args: Vec::new(), dash: None, program };
