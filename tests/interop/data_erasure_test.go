@@ -1,9 +1,11 @@
 package interop
 
-// No copy of the database contains a value that a finished compaction has removed.
+// No copy of the database contains a value that a finished compaction has removed. After a defragmentation, the
+// database itself contains no such value either.
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -12,6 +14,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"go.etcd.io/bbolt"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -198,4 +201,73 @@ func TestRemovedValuesOfEtcdAreInNoCopy(t *testing.T) {
 	s.Program, s.Args = "etch", []string{"--quota-backend-bytes=300000"}
 	s.Start(t)
 	demandCleanDownload(t, s)
+}
+
+// TestRemovedValuesAreErasedByDefrag: the files come from etcd and from etch, and each program erases both.
+func TestRemovedValuesAreErasedByDefrag(t *testing.T) {
+	t.Parallel()
+	for _, row := range []struct{ writer, eraser string }{{"etcd", "etcd"}, {"etch", "etch"}, {"etcd", "etch"}, {"etch", "offline"}} {
+		t.Run(row.writer+"-"+row.eraser, func(t *testing.T) {
+			t.Parallel()
+			s := startServer(t, row.writer, "--bcrypt-cost=4")
+			client := newClient(t, s)
+			writeMarked(t, client)
+			removeMarked(t, client, clientv3.WithCompactPhysical())
+			if row.eraser != row.writer {
+				s.Stop(t, syscall.SIGTERM)
+			}
+			if len(marksIn(t, databaseOf(s))) == 0 {
+				t.Fatal("the file has no removed value")
+			}
+			if row.eraser == "offline" {
+				runWithInput(t, s, "utl defrag --data-dir="+s.Dir, "", 0, "")
+			} else {
+				if row.eraser != row.writer {
+					s.Program = row.eraser
+					s.Start(t)
+				}
+				ok[*clientv3.DefragmentResponse](t)(newClient(t, s).Defragment(timeout(), s.own()))
+				s.Stop(t, syscall.SIGKILL)
+			}
+			demandClean(t, "the database", databaseOf(s))
+			s.Program = "etcd"
+			s.Start(t)
+			readsValue(t, newClient(t, s), "overwritten/7", "encrypted")
+		})
+	}
+}
+
+func TestDefragWaitsForACompaction(t *testing.T) {
+	t.Parallel()
+	s, client := etch(t, "--bcrypt-cost=4", "--compaction-batch-limit=100", "--compaction-sleep-interval=100ms")
+	writeMarked(t, client)
+	removeMarked(t, client)
+	ok[*clientv3.DefragmentResponse](t)(client.Defragment(timeout(), s.own()))
+	s.Stop(t, syscall.SIGKILL)
+	demandClean(t, "the database", databaseOf(s))
+}
+
+func TestDefragWaitsForABackup(t *testing.T) {
+	t.Parallel()
+	s, client := etch(t, "--bcrypt-cost=4")
+	writeMarked(t, client)
+	finishDownload := stallDownload(t, s)
+	removeMarked(t, client, clientv3.WithCompactPhysical())
+	short, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+	defer cancel()
+	if _, err := client.Defragment(short, s.own()); err == nil {
+		t.Fatal("the defragmentation has not waited")
+	}
+	s.says(t, "failed to defragment", "a backup, a snapshot or another long read")
+	done := make(chan error)
+	go func() {
+		_, err := client.Defragment(timeout(), s.own())
+		done <- err
+	}()
+	metricIs(t, s, "etcd_disk_defrag_inflight", "1")
+	putAll(t, client, "kept/0=written while defrag waits")
+	fine(t, finishDownload())
+	fine(t, <-done)
+	s.Stop(t, syscall.SIGKILL)
+	demandClean(t, "the database", databaseOf(s))
 }

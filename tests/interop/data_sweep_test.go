@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -32,6 +33,7 @@ func TestSyscallSweep(t *testing.T) {
 		"commit":              sweepCommit,
 		"new-segment":         sweepNewSegment,
 		"defragment":          sweepDefragment,
+		"defragment-offline":  sweepOfflineDefragment,
 		"stop":                sweepStop,
 		"restore":             sweepRestore(false),
 		"restore-wal-dir":     sweepRestore(true),
@@ -321,18 +323,79 @@ func sweepNewSegment(t *testing.T, root string) func(*injection) {
 	}
 }
 
+// compactedServer prepares the data directory of a stopped server whose database has removed values in its free pages.
+func compactedServer(t *testing.T, root string) sweptServer {
+	s := newSweptServer(t, root, false, "--snapshot-count=10")
+	s.Start(t)
+	client := newClient(t, s.Server)
+	for i := range 3 {
+		putAll(t, client, fmt.Sprint("removed/", i, "=", strings.Repeat("REMOVED-swept ", 1000)))
+		s.fill(t)
+	}
+	ok[*clientv3.DeleteResponse](t)(client.Delete(timeout(), "removed/", clientv3.WithPrefix()))
+	fine(t, s.commit(t))
+	s.Stop(t, syscall.SIGTERM)
+	if len(marksIn(t, databaseOf(s.Server))) == 0 {
+		t.Fatal("the file has no removed value")
+	}
+	return s
+}
+
+// checkErased requires that a defragmentation that has reported success has erased the removed values.
+func (s sweptServer) checkErased(in *injection) {
+	in.Helper()
+	if found := marksIn(in.T, databaseOf(s.Server)); len(found) > 0 {
+		in.Errorf("the defragmentation has succeeded, but the file has removed values: %v", found)
+	}
+}
+
+// sweepDefragment also requires that a lack of space fails only the call.
 func sweepDefragment(t *testing.T, root string) func(*injection) {
-	prepared := filledServer(t, root, syscall.SIGTERM)
+	prepared := compactedServer(t, root)
 	return func(in *injection) {
 		s := prepared.forRun()
 		s.launch(in)
-		in.begin()
-		_ = s.request(in, s.Server, func(ctx context.Context, client *clientv3.Client) error {
+		defragment := func(ctx context.Context, client *clientv3.Client) error {
 			_, err := client.Defragment(ctx, s.own())
 			return err
+		}
+		// A hash commits the entries of the start, so that the following commits are the defragmentation's own.
+		_ = s.request(in, s.Server, func(ctx context.Context, client *clientv3.Client) error {
+			_, err := pb.NewMaintenanceClient(client.ActiveConnection()).Hash(ctx, &pb.HashRequest{})
+			return err
 		})
+		in.begin()
+		hasFailedBefore := in.hasFailed()
+		err := s.request(in, s.Server, defragment)
+		if err != nil && !hasFailedBefore && in.fault.errno == syscall.ENOSPC {
+			fine(in, s.write(in, 1))
+			err = s.request(in, s.Server, defragment)
+			fine(in, err)
+		}
+		if err == nil {
+			s.checkErased(in)
+		}
 		in.awaitCall(`^fdatasync .*/db`)
 		s.finish(in)
+	}
+}
+
+// sweepOfflineDefragment requires that a failed `etchutl defrag` can be repeated.
+func sweepOfflineDefragment(t *testing.T, root string) func(*injection) {
+	prepared := compactedServer(t, root)
+	line := "utl defrag --data-dir=" + prepared.Dir
+	return func(in *injection) {
+		s := prepared.forRun()
+		defrag := fileCommand(in, s.Server, line)
+		defrag.Env = in.env
+		if output, err := defrag.CombinedOutput(); err != nil {
+			in.checkFailure(defrag.ProcessState, string(output))
+			runWithInput(in, s.Server, line, "", 0, "")
+		} else if in.hasFailed() && storingCall.MatchString(in.fault.pattern) {
+			in.Errorf("the defragmentation has succeeded although a write has failed:\n%s", output)
+		}
+		s.checkErased(in)
+		s.checkPlainStart(in)
 	}
 }
 

@@ -1,18 +1,23 @@
 //! Defragmentation: shrinks the database file in steps, on request, on an idle member, or at the
-//! start (`--bootstrap-defrag-threshold-megabytes`). Also frees a file that a snapshot has replaced.
+//! start (`--bootstrap-defrag-threshold-megabytes`). On request, it also erases deleted rows.
+//! This module also frees a file that a snapshot has replaced.
 
 use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use etch_disk::backend::{Backend, Bolt, Received};
+use etch_disk::backend::{Backend, Bolt, Erased, Erasure, Received};
+use etch_disk::fs::real::free_space;
 use etch_os::log_info;
 use etch_os::logging::Logger;
+
+use crate::files::has_room_to_grow;
 
 /// About the longest time that a large response holds a B+tree root (a read snapshot). The response
 /// then continues from the newest root, which costs almost nothing. So however long a client
 /// stalls, it blocks the reuse only of the pages written in this time.
 pub const ROOT_AGE: Duration = Duration::from_secs(1);
-/// Pages moved in one step of a defragmentation. A concurrent commit waits for at most one step.
+/// Pages moved or erased in one step of a defragmentation. A concurrent commit waits for at most one step.
 const PAGES_PER_STEP: usize = 256;
 /// The longest pause between two steps.
 const MAX_STEP_PAUSE: Duration = Duration::from_millis(100);
@@ -26,6 +31,9 @@ const READER_TIMEOUT: Duration = ROOT_AGE.saturating_mul(4);
 /// from being freed, the steps would copy the rest of the file.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// How often a requested defragmentation checks whether its wait is over.
+pub const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The interval at which [`IdleShrink`] compares the bytes in use.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest interval between two attempts to shrink a file that stays too large.
@@ -35,6 +43,63 @@ const IDLE_CHANGE_BYTES: u64 = 1 << 20;
 /// An idle member shrinks its file if a quarter of the file is unused, and at least this many
 /// bytes. This is twice the step by which the file grows.
 const UNUSED_BYTES_MIN: u64 = 32 << 20;
+
+/// The error of a defragmentation that could not wait any longer for `what`.
+pub fn blocked_by(what: &str) -> io::Error {
+    let why = format!("cannot defragment yet: {what}. Try again later, or with a longer timeout");
+    io::Error::new(io::ErrorKind::ResourceBusy, why)
+}
+
+/// Shrinks the file, and erases the rows that were deleted up to the latest commit. `dir` is the
+/// file's directory. Waits for readers of those rows as long as `may_wait` returns true.
+pub fn defragment(backend: &Bolt, dir: &Path, may_wait: impl Fn() -> bool) -> io::Result<()> {
+    let mut erasure = backend.begin_erasure();
+    // Wait before shrinking, because these readers also keep the file from shrinking.
+    while backend.is_held(&mut erasure)? {
+        wait_for_readers(&may_wait)?;
+    }
+    shrink_all(backend)?;
+    // On a copy-on-write file system or in a sparse file, the zeros take space that the member needs.
+    let free = || free_space(dir).unwrap_or(0);
+    let before = free();
+    let has_room = |written: u64| has_room_to_grow(dir, written.min(before.saturating_sub(free())));
+    erase_all(backend, &mut erasure, may_wait, has_room)
+}
+
+fn wait_for_readers(may_wait: impl Fn() -> bool) -> io::Result<()> {
+    if !may_wait() {
+        return Err(blocked_by(
+            "a backup, a snapshot or another long read still uses the old pages",
+        ));
+    }
+    std::thread::sleep(WAIT_POLL_INTERVAL);
+    Ok(())
+}
+
+/// Runs the steps of an erasure, with the same pauses as [`shrink_all`]. `has_room` gets the bytes
+/// written so far, and returns whether to continue.
+fn erase_all(
+    backend: &Bolt,
+    erasure: &mut Erasure,
+    may_wait: impl Fn() -> bool,
+    has_room: impl Fn(u64) -> bool,
+) -> io::Result<()> {
+    let mut written = 0;
+    while has_room(written) {
+        let began = Instant::now();
+        match backend.erase(erasure, PAGES_PER_STEP)? {
+            Erased::All => return Ok(()),
+            Erased::Held => wait_for_readers(&may_wait)?,
+            Erased::Part(bytes) => {
+                written += bytes;
+                std::thread::sleep(began.elapsed().min(MAX_STEP_PAUSE));
+            }
+        }
+    }
+    let why =
+        "cannot erase the old pages: overwriting them takes space, and the disk is nearly full";
+    Err(io::Error::new(io::ErrorKind::StorageFull, why))
+}
 
 /// Shrinks the file of a member that has too few commits to do so.
 pub(crate) struct IdleShrink {
@@ -82,7 +147,7 @@ impl IdleShrink {
 /// Runs steps until they stop making progress: a value of many pages at the end of the file may find no contiguous
 /// space further down, and would move back and forth for ever. Each step is followed by a pause as long as the step,
 /// since the WAL's syncs wait for those of a step.
-pub fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
+fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
     shrink_while(backend, |time| {
         std::thread::sleep(time);
         true
@@ -171,7 +236,6 @@ pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> i
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
     use std::sync::{Arc, Mutex};
 
     use etch_disk::backend::{Batch, Bucket, Committed, Options, Replacement, Shrunk, Snapshot};
@@ -228,6 +292,21 @@ mod tests {
         let full = bolt.size();
         shrink_all(&*bolt).unwrap();
         assert!(bolt.size() < full / 2, "{} of {full}", bolt.size());
+    }
+
+    #[test]
+    fn an_erasure_stops_when_it_would_fill_the_disk() {
+        let disk = Arc::new(MemDisk::new());
+        let bolt = Bolt::open(disk, Path::new("/db"), Options::default()).unwrap();
+        let mut batch = Batch::new();
+        batch.put(Bucket::Key, [1], vec![1; 4 << 20].into());
+        bolt.commit(&mut batch).unwrap();
+        batch.delete(Bucket::Key, [1]);
+        bolt.commit(&mut batch).unwrap();
+        let erase =
+            |room| erase_all(&bolt, &mut bolt.begin_erasure(), || false, |bytes| bytes < room);
+        assert_eq!(erase(2 << 20).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        erase(5 << 20).unwrap();
     }
 
     /// Under load some response is always reading from the database.

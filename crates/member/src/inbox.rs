@@ -98,9 +98,14 @@ impl CallEnded {
         self.is_set.store(true, Ordering::Release);
     }
 
+    /// Returns whether the call has ended.
+    pub fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::Acquire)
+    }
+
     pub(crate) fn state(&self) -> CallState {
         match &self.hang_up {
-            _ if self.is_set.load(Ordering::Acquire) => CallState::Ended,
+            _ if self.is_set() => CallState::Ended,
             Some(HangUp { began_ms, has_happened }) if has_happened() => {
                 CallState::HungUp { began_ms: *began_ms }
             }

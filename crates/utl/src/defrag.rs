@@ -1,11 +1,11 @@
-//! `defrag`: removes free space from the database of a stopped server. A running server shrinks its
-//! database automatically.
+//! `defrag`: removes free space and deleted values from the database of a stopped server.
 
+use std::io;
 use std::path::Path;
 use std::time::Instant;
 
 use etch_cli::{Command, Failure, Flag, Matches, progress::Progress};
-use etch_disk::backend::{Backend as _, Bolt};
+use etch_disk::backend::{Backend as _, Bolt, Erased};
 use etch_gotext as go;
 use serde_json::json;
 
@@ -42,7 +42,7 @@ fn defrag(dir: &Path, matches: &Matches) -> Result<(), Failure> {
         ]
     };
     log::info("utl/defrag.rs", "defragmenting", &fields(before));
-    shrink(&bolt)?;
+    shrink_and_erase(&bolt).map_err(|e| Failure::new(exit::ERROR, e.to_string()))?;
     let took = started.elapsed();
     let mut done = fields(bolt.size()).to_vec();
     let freed = i128::from(bolt.size()) - i128::from(before);
@@ -52,11 +52,14 @@ fn defrag(dir: &Path, matches: &Matches) -> Result<(), Failure> {
     Ok(())
 }
 
-fn shrink(bolt: &Bolt) -> Result<(), Failure> {
+fn shrink_and_erase(bolt: &Bolt) -> io::Result<()> {
+    const PAGES_PER_STEP: usize = 4096;
     let free = bolt.size().saturating_sub(bolt.size_in_use());
     let mut bar = Progress::new("defragmenting", Some(free));
     for freed in bolt.shrink_steps() {
-        bar.add(freed.map_err(|e| Failure::new(exit::ERROR, e.to_string()))?);
+        bar.add(freed?);
     }
+    let mut erasure = bolt.begin_erasure();
+    while bolt.erase(&mut erasure, PAGES_PER_STEP)? != Erased::All {}
     Ok(())
 }

@@ -108,9 +108,7 @@ impl Bolt {
         batch: &mut Batch,
         moves: Moves,
     ) -> io::Result<Committed> {
-        if let Some(broken) = &writer.broken {
-            return Err(broken.error());
-        }
+        writer.check_intact()?;
         let base = self.root();
         let (root, done) = base.shared.findings.note(writer.commit(&base, batch, moves))?;
         let mut copies = writer.share(&root);
@@ -191,6 +189,11 @@ fn lock_copy(copy: &Mutex<Arc<Root>>) -> MutexGuard<'_, Arc<Root>> {
 }
 
 impl Writer {
+    /// Fails if the state of the file is unknown, so that nothing may be written to it.
+    pub fn check_intact(&self) -> io::Result<()> {
+        self.broken.as_ref().map_or(Ok(()), |broken| Err(broken.error()))
+    }
+
     /// Creates the copies of a new root for [`Bolt::current`], and tracks their readers.
     fn share(&mut self, root: &Root) -> [Arc<Root>; SLOTS] {
         let copies = std::array::from_fn(|_| Arc::new(root.clone()));

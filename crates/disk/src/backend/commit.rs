@@ -75,13 +75,17 @@ impl Writer {
         let mut flush = true;
         mutant!(UnsyncedDefragStep, flush = shrink.is_none());
         // From here on, an error leaves the file in an unknown state.
-        let root = self.finish(base, meta, flush).inspect_err(|e| self.broken = Some(e.into()))?;
+        if flush {
+            self.file.sync().inspect_err(|e| self.broken = Some(e.into()))?;
+        }
+        self.write_meta(base, meta)?;
+        let root = self.finish(base, meta).inspect_err(|e| self.broken = Some(e.into()))?;
         base.shared.findings.forget(|key| deletes_revision(&work, key));
         Ok((root, Committed { txid: meta.txid, pages, moved }))
     }
 
     /// Writes the pages of the new root, and returns its meta and the number of pages. Nothing
-    /// takes effect until `finish` writes the meta page.
+    /// takes effect until `write_meta` writes the meta page.
     fn write_pages(
         &mut self,
         base: &Root,
@@ -136,15 +140,23 @@ impl Writer {
         Ok((meta, pages))
     }
 
-    /// Syncs the data pages, and then writes and syncs the meta page, which commits the
-    /// transaction.
-    fn finish(&mut self, base: &Root, meta: Meta, flush: bool) -> io::Result<Root> {
+    /// Writes the meta page. A copy-on-write file system needs space even for this write, and the
+    /// transaction is rolled back if the file still has the root `base` after a lack of space.
+    fn write_meta(&mut self, base: &Root, meta: Meta) -> io::Result<()> {
         assert!(meta.len() <= self.file_len, "the meta page names pages beyond the file");
-        if flush {
-            self.file.sync()?;
-        }
         let slot = meta.txid % 2;
-        self.file.write_at(&meta.page(slot), slot * self.page_size as u64)?;
+        self.file.write_at(&meta.page(slot), slot * self.page_size as u64).inspect_err(|error| {
+            let is_full = error.kind() == io::ErrorKind::StorageFull;
+            if is_full && Meta::read(&*self.file).is_ok_and(|found| found == base.meta) {
+                self.space.rollback();
+            } else {
+                self.broken = Some(error.into());
+            }
+        })
+    }
+
+    /// Syncs the meta page, which commits the transaction.
+    fn finish(&mut self, base: &Root, meta: Meta) -> io::Result<Root> {
         self.file.sync()?;
         self.space.commit(meta.txid);
         assert_eq!(meta.high, self.space.high(), "the meta page names another end");

@@ -1,6 +1,6 @@
 //! The B+tree: etcd's `db` file, in bbolt's format, read and written in place.
 //!
-//! This module provides buckets, batches, snapshots, commits and online shrinking. The tree is
+//! This module provides buckets, batches, snapshots, commits, online shrinking and erasure. The tree is
 //! copy-on-write: the single writer writes changed pages to free pages, and then publishes a new
 //! *root*, which is a committed version of the whole tree. A [`Snapshot`] pins a root and its pages
 //! until it is dropped. No read takes a lock or waits for a commit.
@@ -17,6 +17,7 @@ mod commit;
 mod copy;
 mod cursor;
 mod damage;
+mod erase;
 mod live_pages;
 mod many;
 mod meta;
@@ -43,6 +44,7 @@ pub use batch::{Batch, Key};
 pub use bolt::Bolt;
 pub use cursor::{Cursor, Row};
 pub use damage::{Damage, DamagedRow, in_file};
+pub use erase::{Erased, Erasure};
 pub use many::AT_ONCE;
 pub use open::{Checks, Options, open_read_only};
 pub use page::Paging;

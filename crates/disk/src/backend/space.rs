@@ -1,6 +1,7 @@
 //! The page allocator. It tracks free pages, and freed pages that readers can still see.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use super::bit_set::BitSet;
 
@@ -52,6 +53,9 @@ pub(super) struct Space {
     /// The page at which the search for a free run resumes, indexed by the base-2 logarithm of the
     /// wanted length.
     from: [u64; 64],
+    /// Whether the last transaction that began has committed. Otherwise `free` may have pages that
+    /// the older meta page leads to.
+    has_committed: bool,
 }
 
 impl Space {
@@ -78,6 +82,7 @@ impl Space {
             run: (0, 0),
             min_run: 1,
             from: [0; 64],
+            has_committed: false,
         }
     }
 
@@ -132,6 +137,7 @@ impl Space {
         }
         debug_assert!(!self.waiting.is_empty() || self.waiting_pages == 0);
         debug_assert_eq!((self.free.len(), self.heads.len()), (self.high, self.high));
+        self.has_committed = false;
         self.high_before = self.high;
         self.run = (0, 0);
         self.from = [0; 64];
@@ -248,6 +254,7 @@ impl Space {
             "a new page lies beyond the end of the file"
         );
         self.taken.clear();
+        self.has_committed = true;
         self.free.resize(self.high);
         self.heads.resize(self.high);
         self.tails.resize(self.high);
@@ -265,6 +272,21 @@ impl Space {
         self.free.resize(self.high);
         self.heads.resize(self.high);
         self.tails.resize(self.high);
+    }
+
+    /// Returns whether the pages that transactions up to `txid` have freed no longer wait, and
+    /// neither meta page leads to a free page.
+    pub fn has_released(&self, txid: u64) -> bool {
+        self.has_committed && self.waiting.front().is_none_or(|(freed_by, _)| *freed_by > txid)
+    }
+
+    /// Returns the first run of pages at or after `at` that are neither in use nor waiting. The last
+    /// run begins at the high-water mark, and has no end.
+    pub fn unused_run(&self, at: u64) -> Range<u64> {
+        match self.free.next_set(at) {
+            Some(start) => start..self.free.next_clear(start),
+            None => at.max(self.high)..u64::MAX,
+        }
     }
 
     /// The last branch or leaf that starts before `before`.

@@ -14,6 +14,7 @@ use crate::fs::{Disk, MemDisk, Open, RealDisk};
 mod checksums;
 mod cold;
 mod damage;
+mod erase;
 mod faulty_disk;
 mod interop;
 mod live_pages;

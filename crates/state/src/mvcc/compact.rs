@@ -313,12 +313,18 @@ impl Store {
     /// members have dropped.
     fn has_dropped(&self, compacted: i64) -> io::Result<bool> {
         let recent = self.recent();
-        if compacted <= 0 {
+        let forgotten = recent.first().is_none_or(|first| first > compacted);
+        Ok(forgotten && self.has_committed_compaction(compacted)?)
+    }
+
+    /// Whether the B+tree has all deletes of the compaction to this revision. That is true for the
+    /// [compact revision](Store::compact_revision) of a store that was never compacted.
+    pub fn has_committed_compaction(&self, revision: i64) -> io::Result<bool> {
+        if revision <= 0 {
             return Ok(true);
         }
         let finished = Tree::new(self.backend.snapshot()).meta_revision(FINISHED)?;
-        let forgotten = recent.first().is_none_or(|first| first > compacted);
-        Ok(forgotten && finished.is_some_and(|finished| finished >= compacted))
+        Ok(finished.is_some_and(|finished| finished >= revision))
     }
 }
 

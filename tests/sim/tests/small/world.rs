@@ -12,7 +12,7 @@ use etch_api::Error;
 use etch_api::internal::{Header, RequestKind};
 use etch_api::pb::etcdserverpb::{AlarmType, RangeRequest, RangeResponse};
 use etch_api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest};
-use etch_disk::backend::{self, Backend, Bolt};
+use etch_disk::backend::{self, Backend, Bolt, Erased};
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::MemDisk;
 use etch_disk::snap::Snapshotter;
@@ -370,7 +370,7 @@ impl World {
         }
     }
 
-    /// Shrinks the B+tree's file as far as it goes, and says how many pages were moved.
+    /// Shrinks the B+tree's file as far as it goes, and erases its free pages. Returns how many pages were moved.
     pub fn defragment(&mut self) -> u64 {
         self.commit();
         let mut moved = 0;
@@ -378,7 +378,14 @@ impl World {
             let step = self.backend.shrink(2).expect("there is room");
             moved += step.moved;
             if !step.more {
-                return moved;
+                break;
+            }
+        }
+        let mut erasure = self.backend.begin_erasure();
+        loop {
+            match self.backend.erase(&mut erasure, 2).expect("there is room") {
+                Erased::Part(_) => {}
+                Erased::Held | Erased::All => return moved,
             }
         }
     }

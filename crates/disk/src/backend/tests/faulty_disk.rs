@@ -1,4 +1,4 @@
-//! Tests with failing reads, which [`MemDisk`] does not simulate.
+//! Tests with failing reads and other faults that [`MemDisk`] does not simulate.
 
 use std::io;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -10,17 +10,20 @@ use crate::fs::{File, Mapping};
 const FLIPPED: i32 = -1;
 
 #[derive(Clone, Copy)]
-enum ReadFault {
+enum FileFault {
     /// A read that includes the start of this page fails with this error number.
     Page(u64, i32),
     /// Like `Page`, while the variable has an error number. With `FLIPPED`, the page reads wrong.
     Changing(u64, &'static AtomicI32),
     /// Each file seems empty.
     EndOfFile,
+    /// Reads work. Unless the variable is negative, a write of a meta page fails for lack of
+    /// space after that many bytes.
+    MetaWrite(&'static AtomicI32),
 }
 
-/// A disk or a file whose reads have a fault. Mappings work, as if all pages were cached.
-struct Faulty<T>(T, ReadFault);
+/// A disk or a file with a fault. Mappings work, as if all pages were cached.
+struct Faulty<T>(T, FileFault);
 
 impl Disk for Faulty<MemDisk> {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
@@ -53,10 +56,10 @@ impl File for Faulty<Arc<dyn File>> {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let bytes = offset..offset + buf.len() as u64;
         match self.1 {
-            ReadFault::Page(id, errno) if bytes.contains(&(id * 4096)) => {
+            FileFault::Page(id, errno) if bytes.contains(&(id * 4096)) => {
                 Err(io::Error::from_raw_os_error(errno))
             }
-            ReadFault::Changing(id, errno) if bytes.contains(&(id * 4096)) => {
+            FileFault::Changing(id, errno) if bytes.contains(&(id * 4096)) => {
                 let read = self.0.read_at(buf, offset);
                 match errno.load(Ordering::Relaxed) {
                     0 => {}
@@ -65,11 +68,18 @@ impl File for Faulty<Arc<dyn File>> {
                 }
                 read
             }
-            ReadFault::Page(..) | ReadFault::Changing(..) => self.0.read_at(buf, offset),
-            ReadFault::EndOfFile => Ok(0),
+            FileFault::EndOfFile => Ok(0),
+            _ => self.0.read_at(buf, offset),
         }
     }
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+        if let FileFault::MetaWrite(bytes) = self.1
+            && let Ok(bytes) = usize::try_from(bytes.load(Ordering::Relaxed))
+            && offset < 2 * 4096
+        {
+            self.0.write_at(&buf[..bytes], offset)?;
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         self.0.write_at(buf, offset)
     }
     fn sync(&self) -> io::Result<()> {
@@ -114,7 +124,7 @@ fn a_scrub_reports_damage_only_for_a_bad_sector_in_a_used_page() {
         (4, libc::EILSEQ, None, found(libc::EILSEQ)),
         (4, libc::ENOMEM, Some(libc::ENOMEM), vec![]),
     ] {
-        let faulty = Faulty(disk.clone(), ReadFault::Page(page, errno));
+        let faulty = Faulty(disk.clone(), FileFault::Page(page, errno));
         let bolt = Bolt::open(Arc::new(faulty), db(), OPTIONS).unwrap();
         let result = bolt.scrub(&mut Scrub::new(0), 1 << 20);
         assert_eq!(result.err().map(|e| e.raw_os_error().unwrap()), error, "page {page}");
@@ -125,7 +135,7 @@ fn a_scrub_reports_damage_only_for_a_bad_sector_in_a_used_page() {
 #[test]
 fn a_page_is_unreadable_until_a_later_pass_verifies_it_but_wrong_content_stays_damage() {
     static ERRNO: AtomicI32 = AtomicI32::new(0);
-    let faulty = Faulty(MemDisk::new(), ReadFault::Changing(3, &ERRNO));
+    let faulty = Faulty(MemDisk::new(), FileFault::Changing(3, &ERRNO));
     let bolt = Bolt::open(Arc::new(faulty), db(), OPTIONS).unwrap();
     let mut scrub = Scrub::new(0);
     let mut pass = |errno| {
@@ -145,7 +155,7 @@ fn a_page_is_unreadable_until_a_later_pass_verifies_it_but_wrong_content_stays_d
 
 #[test]
 fn an_unreadable_page_is_forgotten_once_it_is_free() {
-    let faulty = Faulty(MemDisk::new(), ReadFault::Page(3, libc::EIO));
+    let faulty = Faulty(MemDisk::new(), FileFault::Page(3, libc::EIO));
     let bolt = Bolt::open(Arc::new(faulty), db(), OPTIONS).unwrap();
     let finds_damage = || {
         let mut scrub = Scrub::new(0);
@@ -163,7 +173,7 @@ fn an_unreadable_page_is_forgotten_once_it_is_free() {
 fn a_reader_fails_if_its_copy_ends_early() {
     let disk = MemDisk::new();
     let mut reader = DatabaseReader::new(open(&disk));
-    reader.copy_rest(&Faulty(disk, ReadFault::EndOfFile), Path::new("/")).unwrap();
+    reader.copy_rest(&Faulty(disk, FileFault::EndOfFile), Path::new("/")).unwrap();
     assert_eq!(reader.read(&mut [0; 100]).unwrap_err().to_string(), "the database ended early");
 }
 
@@ -175,4 +185,21 @@ fn a_path_that_cannot_be_looked_up_does_not_mean_that_the_file_was_removed() {
     let cycle = dir.path().join("cycle");
     std::os::unix::fs::symlink(&cycle, &cycle).unwrap();
     assert_eq!(bolt.is_at(&cycle).unwrap_err().raw_os_error(), Some(libc::ELOOP));
+}
+
+#[test]
+fn commits_continue_after_a_lack_of_space_unless_the_new_meta_page_is_in_the_file() {
+    static BYTES: AtomicI32 = AtomicI32::new(-1);
+    for (bytes, continues) in [(0, true), (40, true), (512, false)] {
+        let disk = MemDisk::new();
+        let faulty = Faulty(disk.clone(), FileFault::MetaWrite(&BYTES));
+        let bolt = Bolt::open(Arc::new(faulty), db(), OPTIONS).unwrap();
+        let mut model = Model::new();
+        let mut batch = random_batch(&mut Dice(3), &mut model, 100);
+        BYTES.store(bytes, Ordering::Relaxed);
+        assert_eq!(bolt.commit(&mut batch).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        BYTES.store(-1, Ordering::Relaxed);
+        assert_eq!(bolt.commit(&mut batch).is_ok(), continues, "{bytes} bytes");
+        assert_same(&open(&disk.crash(Crash::KeepAll)).snapshot(), &model);
+    }
 }
