@@ -125,15 +125,15 @@ impl Subject {
     pub(super) fn of_queue(method: Method, message: &Bytes) -> Self {
         let queue = |name: Bytes| KeyRange::prefix(lock_queue::prefix(&name));
         let place = |leader: Option<LeaderKey>| KeyRange::Single(leader.unwrap_or_default().key);
-        let message = message.clone();
+        // Decode as the services do, so that the limits see each request that the services accept.
         let keys = match method {
-            Method::Lock => LockRequest::decode(message).map(|r| queue(r.name)),
-            Method::Unlock => UnlockRequest::decode(message).map(|r| KeyRange::Single(r.key)),
-            Method::Campaign => CampaignRequest::decode(message).map(|r| queue(r.name)),
-            Method::Leader => LeaderRequest::decode(message).map(|r| queue(r.name)),
-            Method::Proclaim => ProclaimRequest::decode(message).map(|r| place(r.leader)),
-            Method::Resign => ResignRequest::decode(message).map(|r| place(r.leader)),
-            _ => return Self { names: names(method, message), ..Self::default() },
+            Method::Lock => decode(message).map(|r: LockRequest| queue(r.name)),
+            Method::Unlock => decode(message).map(|r: UnlockRequest| KeyRange::Single(r.key)),
+            Method::Campaign => decode(message).map(|r: CampaignRequest| queue(r.name)),
+            Method::Leader => decode(message).map(|r: LeaderRequest| queue(r.name)),
+            Method::Proclaim => decode(message).map(|r: ProclaimRequest| place(r.leader)),
+            Method::Resign => decode(message).map(|r: ResignRequest| place(r.leader)),
+            _ => return Self { names: names(method, message.clone()), ..Self::default() },
         };
         Self { keys: keys.ok(), ..Self::default() }
     }

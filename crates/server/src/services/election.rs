@@ -48,9 +48,9 @@ async fn run_campaign(caller: Caller, request: pb::CampaignRequest) -> Result<By
 pub async fn proclaim(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::ProclaimRequest = decode(message)?;
     let leader = request.leader.ok_or_else(|| refused(NO_LEADER_KEY))?;
-    let lease = caller.lease(leader.lease).await.map_err(plain)?;
+    let lease = caller.lease(leader.lease).await?;
     let announce = lock_queue::proclaim(&leader.key, leader.rev, request.value, lease);
-    let answer = caller.txn(&announce).await.map_err(plain)?;
+    let answer = caller.txn(&announce).await?;
     if !answer.succeeded {
         return Err(refused(NOT_LEADER));
     }
@@ -62,7 +62,7 @@ pub async fn resign(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     let request: pb::ResignRequest = decode(message)?;
     let leader = request.leader.ok_or_else(|| refused(NO_LEADER_KEY))?;
     let leave = lock_queue::leave(&leader.key, leader.rev);
-    let answer = caller.txn(&leave).await.map_err(plain)?;
+    let answer = caller.txn(&leave).await?;
     Ok(pb::ResignResponse { header: answer.header }.encode_to_vec().into())
 }
 

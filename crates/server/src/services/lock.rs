@@ -6,7 +6,7 @@ use etch_api::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 use etch_api::{Code, Status};
 use prost::Message as _;
 
-use super::lock_queue::{Caller, Failure, plain};
+use super::lock_queue::{Caller, Failure};
 
 /// etcd's error for a waiter whose lease expired before it got the lock.
 const EXPIRED: &str = "mutex: session is expired";
@@ -27,6 +27,6 @@ async fn take(caller: Caller, request: &LockRequest) -> Result<Bytes, Failure> {
 /// `Unlock`: deletes the key.
 pub async fn unlock(caller: Caller, message: &Bytes) -> Result<Bytes, Status> {
     let request: UnlockRequest = decode(message)?;
-    let deleted = caller.delete(request.key).await.map_err(plain)?;
+    let deleted = caller.delete(request.key).await?;
     Ok(UnlockResponse { header: deleted.header }.encode_to_vec().into())
 }

@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use self::protocol::{Candidate, Grant, Store, Unanswered};
 use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
 use crate::calls::{NetThreadState, claim, internal};
-use crate::usage::budgets::{self, PermitKind};
+use crate::usage::budgets::{self, PermitKind, SpaceReservation};
 use crate::usage::{self, RequestInfo};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
@@ -69,6 +69,15 @@ impl From<Failure> for Status {
             Failure::Other(error) => plain(error),
         }
     }
+}
+
+/// A write that has passed its checks.
+struct Admitted {
+    user: Option<AuthInfo>,
+    kind: RequestKind,
+    body: Bytes,
+    /// Must be kept until the write has ended.
+    _space: Vec<SpaceReservation>,
 }
 
 /// Runs requests on the store with a client's identity.
@@ -138,18 +147,18 @@ impl Caller {
     }
 
     /// Proposes a transaction.
-    pub async fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+    pub async fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Failure> {
         self.write(Method::Txn, request).await
     }
 
     /// Deletes a key.
-    pub async fn delete(&self, key: Bytes) -> Result<pb::DeleteRangeResponse, Status> {
+    pub async fn delete(&self, key: Bytes) -> Result<pb::DeleteRangeResponse, Failure> {
         let request = pb::DeleteRangeRequest { key, ..pb::DeleteRangeRequest::default() };
         self.write(Method::DeleteRange, &request).await
     }
 
     /// Returns the given lease, or grants a new one if that is 0.
-    pub async fn lease(&self, asked: i64) -> Result<i64, Status> {
+    pub async fn lease(&self, asked: i64) -> Result<i64, Failure> {
         if asked != 0 {
             return Ok(asked);
         }
@@ -159,35 +168,61 @@ impl Caller {
     }
 
     /// Runs a write through the same path as a client's request.
-    async fn write<A>(&self, method: Method, request: &impl Message) -> Result<A, Status>
+    async fn write<A>(&self, method: Method, request: &impl Message) -> Result<A, Failure>
     where
         A: Message + Default,
     {
-        let (user, kind, body) = self.admit(method, request).await?;
-        self.response(&self.net.member.propose_for(user, kind, body).await?)
+        let Admitted { user, kind, body, _space } = self.admit(method, request).await?;
+        let reply = self.net.member.propose_for(user, kind, body).await.map_err(Status::from)?;
+        Ok(self.response(&reply)?)
     }
 
     /// Checks a write as that of a client, and returns what to propose.
-    async fn admit(
-        &self,
-        method: Method,
-        request: &impl Message,
-    ) -> Result<(Option<AuthInfo>, RequestKind, Bytes), Status> {
+    async fn admit(&self, method: Method, request: &impl Message) -> Result<Admitted, Failure> {
         let claim = &self.claim();
         let message = request.encode_to_vec().into();
-        let step = self.net.frontend().begin(method, claim, message, None)?;
+        let mut subject = Subject::default();
+        let step = self.net.frontend().begin(method, claim, message, Some(&mut subject))?;
+        let _space =
+            self.reserve_space(method, claim, &step, &subject).map_err(Failure::Refused)?;
         match self.net.check_inputs(step).await? {
             Step::Propose(user, RequestKind::Txn, body) | Step::ProposeReads(user, _, body) => {
-                super::confirm_beside_old_etcd(&self.net, claim, &body).await?;
-                Ok((user, RequestKind::Txn, body))
+                let confirmed = super::confirm_beside_old_etcd(&self.net, claim, &body).await;
+                confirmed.map_err(Status::from)?;
+                Ok(Admitted { user, kind: RequestKind::Txn, body, _space })
             }
-            Step::Propose(user, kind, body) => Ok((user, kind, body)),
+            Step::Propose(user, kind, body) => Ok(Admitted { user, kind, body, _space }),
             Step::NoSpace => {
                 self.net.member.raise_no_space().await;
-                Err(Error::NoSpace.into())
+                Err(Status::from(Error::NoSpace).into())
             }
             other => unreachable!("{method:?} of the server's own is no write but {other:?}"),
         }
+    }
+
+    /// Reserves the space of a write within the limits `stored-bytes`. The client's call has paid for the rates. It
+    /// reserves no space itself, because a key would then count twice while the call waits in the queue.
+    fn reserve_space(
+        &self,
+        method: Method,
+        claim: &Claim,
+        step: &Step,
+        subject: &Subject,
+    ) -> Result<Vec<SpaceReservation>, Status> {
+        let Self { net, info, .. } = self;
+        let budgets = &net.shared.usage.budgets;
+        if !budgets.are_set() {
+            return Ok(Vec::new());
+        }
+        let request = RequestInfo {
+            method,
+            who: usage::ClientIdentity::new(claim, info.peer()),
+            subject,
+            is_permitted: net.frontend().is_permitted(method, claim, step, subject),
+            received: 0,
+            at: Instant::now(),
+        };
+        budgets.admit_paid(&net.budgets, &request, |keys| net.member.store.usage(keys).bytes)
     }
 
     /// Converts a reply to the response that a client would receive.
@@ -298,10 +333,11 @@ impl Store for Caller {
     async fn enter(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Unanswered> {
         let (sender, receiver) = oneshot::channel();
         let written = async {
-            let (user, kind, body) = self.admit(Method::Txn, request).await?;
+            let Admitted { user, kind, body, _space } = self.admit(Method::Txn, request).await?;
             let caller =
                 |answer| inbox::Caller::Persistent(answer, self.ended.clone(), Some(sender));
-            self.response(&self.net.member.propose_with(user, kind, body, caller).await?)
+            let reply = self.net.member.propose_with(user, kind, body, caller).await;
+            Ok(self.response(&reply.map_err(Status::from)?)?)
         };
         written.await.map_err(|error| {
             let caller = self.clone();

@@ -58,7 +58,7 @@ pub trait Store {
 /// A write that has failed.
 pub struct Unanswered {
     /// The error for the client.
-    pub error: Status,
+    pub error: Failure,
     /// The response, if the write is applied after all.
     pub late: LocalBoxFuture<'static, Option<TxnResponse>>,
 }
@@ -204,7 +204,7 @@ impl<S: Store> Call<S> {
         &mut self,
         seen: Option<&KeyValue>,
         value: Option<&Bytes>,
-    ) -> Result<Attempt, Status> {
+    ) -> Result<Attempt, Failure> {
         let Candidate { prefix, key, lease } = &self.candidate;
         let value = value.or(seen.map(|seen| &seen.value)).cloned().unwrap_or_default();
         let request = match seen {

@@ -142,7 +142,7 @@ impl Store for Rc<World> {
                 Some(answer)
             });
             let late = Box::pin(async { late.await.unwrap() });
-            return Err(Unanswered { error: Error::Timeout.into(), late });
+            return Err(Unanswered { error: Failure::Other(Error::Timeout.into()), late });
         }
         let answer = self.apply(request);
         sleep(self.delay()).await;
