@@ -6,6 +6,7 @@ mod catch_up;
 pub mod claim;
 pub mod cold;
 pub mod lazy;
+pub mod lists;
 pub mod metadata;
 pub mod reads;
 mod renewals;

@@ -16,7 +16,7 @@ use etch_rpc::{Asked, Payload, Status};
 use etch_state::Reply;
 use prost::Message;
 
-use super::{NetThreadState, text};
+use super::{NetThreadState, lists, text};
 use crate::shared::Shared;
 use crate::slow_requests::SlowRequest;
 
@@ -123,7 +123,12 @@ fn stats(method: Method, message: Bytes, answer: ResponseSummary<'_>) -> Stats {
             let request = DeleteRangeRequest::decode(message).unwrap_or_default();
             of(0, answer.decoded::<DeleteRangeResponse>().deleted, text::delete(&request))
         }
-        Method::Txn => txn(&TxnRequest::decode(message).unwrap_or_default(), answer),
+        // A failed transaction may have been refused because it is too costly to decode.
+        Method::Txn
+            if !matches!(answer, ResponseSummary::None) || lists::has_few_items(&message) =>
+        {
+            txn(&TxnRequest::decode(message).unwrap_or_default(), answer)
+        }
         _ => {
             let content = String::new();
             Stats { requests: -1, request_size: -1, answers: -1, answer_size: -1, content }

@@ -36,7 +36,7 @@ use self::lock_queue::Caller;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::unary::{Call, CallResponse};
-use crate::calls::{CallKind, NetThreadState, claim, reads, reserve};
+use crate::calls::{CallKind, NetThreadState, claim, lists, reads, reserve};
 
 /// The refusal of a snapshot before the member has caught up. The snapshot could replace a newer backup.
 const NO_SNAPSHOT: &str = "the member has had no quorum since its start, so its data may be outdated: take the snapshot from \
@@ -141,10 +141,7 @@ pub fn unary(
     let claim = Claim::anonymous();
     let counts_as = None;
     let reservation = None;
-    let mut trace = net.shared.tracer.as_ref().and_then(|tracer| tracer.begin(method, &info));
-    if let Some(trace) = &mut trace {
-        trace.begin_unary(method, &message);
-    }
+    let trace = net.shared.tracer.as_ref().and_then(|tracer| tracer.begin(method, &info));
     let call = Call {
         method,
         began_ms,
@@ -157,7 +154,53 @@ pub fn unary(
         may_hang_up: Metadata::of(&info).may_hang_up,
         reply,
     };
-    if let Err(status) = admit(net, method, &info, &message) {
+    match lists::check(method, &message, net.shared.limits.max_txn_ops) {
+        Ok(None) => enter(net, call, info, message, dismiss),
+        Ok(Some(bytes)) => enter_costly(net, call, info, message, bytes),
+        Err(status) => net.end(call, Err(status)),
+    }
+}
+
+/// Enters a call whose request takes `bytes` of memory to decode, once the caller is known to be logged in and the
+/// memory is free.
+#[cold]
+fn enter_costly(
+    net: &Rc<NetThreadState>,
+    mut call: Call,
+    info: CallInfo,
+    message: Bytes,
+    bytes: u64,
+) {
+    let net = Rc::clone(net);
+    tokio::task::spawn_local(async move {
+        if claim::has_pending_token(&net, &info) {
+            claim::catch_up(&net).await;
+        }
+        if let Err(error) = net.frontend().require_user(&claim::of(&net, &info)) {
+            return net.end(call, Err(error.into()));
+        }
+        match net.shared.memory.reserve(bytes).await {
+            Err(status) => net.end(call, Err(status)),
+            Ok(_) if call.reply.lost().is_some() => net.abandon(call),
+            Ok(_reservation) => enter(&net, call, info, message, || {}),
+        }
+        net.flush();
+    });
+}
+
+/// Admits a call whose request may be decoded, and begins the call when its token can be checked.
+#[inline(always)]
+fn enter(
+    net: &Rc<NetThreadState>,
+    mut call: Call,
+    info: CallInfo,
+    message: Bytes,
+    dismiss: impl FnOnce(),
+) {
+    if let Some(trace) = &mut call.trace {
+        trace.begin_unary(call.method, &message);
+    }
+    if let Err(status) = admit(net, call.method, &info, &message) {
         if status == Status::NOT_PROCESSED {
             dismiss();
         }

@@ -1,0 +1,183 @@
+//! Counts the items in the lists of a request before the request is decoded.
+//!
+//! An empty item takes 2 bytes in a request, and up to a hundred times as much once it is decoded.
+//! Requests have three kinds of lists: the comparisons and operations of a transaction, the peer
+//! URLs of a member, and the filters of a watcher. A filter is decoded to only 4 bytes.
+
+use etch_api::decode::{Broken, MAX_DEPTH};
+use etch_api::pb::etcdserverpb::{Compare, RequestOp};
+use etch_api::{Error, Method, Status};
+use prost::encoding::decode_varint;
+
+/// A request with up to this many items is decoded without a check. Its errors therefore come in
+/// etcd's order.
+const ITEMS_MAX: usize = 4096;
+/// The most memory that one decoded item of a transaction takes, in a vector that has just doubled.
+const ITEM_BYTES: usize = 2 * size_of::<RequestOp>();
+/// The further memory of a nested transaction. Each of its three vectors begins with four places.
+const TXN_BYTES: usize = 4 * (size_of::<Compare>() + 2 * size_of::<RequestOp>());
+
+/// Refuses a request that has too many items. For a transaction that has many items within the
+/// limit `max_txn_ops`, returns the bytes that decoding it takes. Nested transactions multiply the
+/// items that the limit allows.
+#[inline]
+pub fn check(method: Method, message: &[u8], max_txn_ops: usize) -> Result<Option<u64>, Status> {
+    match method {
+        _ if message.len() <= 2 * ITEMS_MAX => Ok(None),
+        Method::Txn => check_txn(message, max_txn_ops),
+        Method::MemberAdd => check_urls(message, 1),
+        Method::MemberUpdate => check_urls(message, 2),
+        _ => Ok(None),
+    }
+}
+
+/// Whether a transaction is cheap to decode.
+pub fn has_few_items(txn: &[u8]) -> bool {
+    count(txn).is_ok_and(|count| count.items <= ITEMS_MAX)
+}
+
+fn check_urls(mut message: &[u8], field: u64) -> Result<Option<u64>, Status> {
+    let fields = std::iter::from_fn(|| next_field(&mut message));
+    let urls = fields.filter(|(number, _)| *number == field).count();
+    if urls > ITEMS_MAX { Err(Error::MemberBadUrls.into()) } else { Ok(None) }
+}
+
+fn check_txn(message: &[u8], max_ops: usize) -> Result<Option<u64>, Status> {
+    let Count { items, txns, ops } = count(message)?;
+    if items <= ITEMS_MAX {
+        return Ok(None);
+    }
+    if ops > max_ops {
+        return Err(Error::TooManyOps.into());
+    }
+    Ok(Some((items * ITEM_BYTES + txns * TXN_BYTES) as u64))
+}
+
+/// The size of a transaction.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Count {
+    /// All comparisons and operations.
+    items: usize,
+    /// All nested transactions.
+    txns: usize,
+    /// The number that `--max-txn-ops` limits: the length of the longest list, plus the highest
+    /// such number of a nested transaction.
+    ops: usize,
+}
+
+/// A `TxnRequest` or a `RequestOp` whose fields are being counted.
+struct Level<'a> {
+    rest: &'a [u8],
+    is_txn: bool,
+    /// The lengths of a transaction's three lists.
+    lists: [usize; 3],
+    /// The highest [`Count::ops`] of the messages within.
+    nested_ops: usize,
+}
+
+/// Counts without recursion. In a malformed transaction, it counts at least the items that the
+/// decoder would build before it fails.
+fn count(txn: &[u8]) -> Result<Count, Broken> {
+    let enter = |rest, is_txn| Level { rest, is_txn, lists: [0; 3], nested_ops: 0 };
+    let mut count = Count::default();
+    let mut levels = vec![enter(txn, true)];
+    while let Some(level) = levels.last_mut() {
+        let Some((number, value)) = next_field(&mut level.rest) else {
+            let ops = level.lists.into_iter().max().unwrap_or(0) + level.nested_ops;
+            levels.pop();
+            let outer = levels.last_mut().map_or(&mut count.ops, |outer| &mut outer.nested_ops);
+            *outer = ops.max(*outer);
+            continue;
+        };
+        let inner = match (level.is_txn, number) {
+            // `compare`, `success` and `failure`.
+            (true, 1..=3) => {
+                level.lists[number as usize - 1] += 1;
+                count.items += 1;
+                (number != 1).then(|| enter(value, false))
+            }
+            // A range, a put or a delete.
+            (false, 1..=3) => None,
+            (false, 4) => {
+                count.txns += 1;
+                Some(enter(value, true))
+            }
+            _ => continue,
+        };
+        if levels.len() == MAX_DEPTH {
+            return Err(Broken::Depth);
+        }
+        levels.extend(inner);
+    }
+    Ok(count)
+}
+
+/// Takes the next length-delimited field, and returns its number and content. Returns `None` at the
+/// end, and at malformed bytes. The fields of a protobuf group count as those of its message.
+fn next_field<'a>(rest: &mut &'a [u8]) -> Option<(u64, &'a [u8])> {
+    loop {
+        let key = decode_varint(rest).ok()?;
+        let len = match key & 7 {
+            0 => decode_varint(rest).map(|_| 0).ok()?,
+            1 => 8,
+            2 => decode_varint(rest).ok()?,
+            3 | 4 => 0,
+            5 => 4,
+            _ => return None,
+        };
+        let value = rest.split_off(..usize::try_from(len).ok()?)?;
+        if key & 7 == 2 {
+            return Some((key >> 3, value));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etch_api::pb::etcdserverpb::request_op::Request;
+    use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
+    use prost::Message as _;
+
+    use super::*;
+
+    fn txn(compares: usize, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
+        let ops = |all: Vec<Request>| all.into_iter().map(|r| RequestOp { request: Some(r) });
+        TxnRequest {
+            compare: vec![Compare { key: "k".into(), ..Compare::default() }; compares],
+            success: ops(success).collect(),
+            failure: ops(failure).collect(),
+        }
+    }
+
+    fn gets(count: usize) -> Vec<Request> {
+        vec![Request::RequestRange(RangeRequest { key: "k".into(), ..<_>::default() }); count]
+    }
+
+    #[test]
+    fn the_count_agrees_with_the_check_of_the_decoded_transaction() {
+        let nested = |txn| vec![Request::RequestTxn(txn)];
+        let deep = nested(txn(0, gets(2), nested(txn(7, gets(1), gets(3)))));
+        let wide = nested(txn(1, gets(5), gets(6)));
+        for (request, want) in [
+            (txn(0, gets(0), gets(0)), Count { items: 0, txns: 0, ops: 0 }),
+            (txn(3, gets(2), gets(4)), Count { items: 9, txns: 0, ops: 4 }),
+            (txn(1, [deep, wide.clone()].concat(), wide), Count { items: 42, txns: 4, ops: 11 }),
+        ] {
+            let passes = |max_ops| etch_state::txn::check_txn(&request, max_ops).is_ok();
+            assert!(passes(want.ops) && (want.ops == 0 || !passes(want.ops - 1)));
+            assert_eq!(count(&request.encode_to_vec()), Ok(want));
+        }
+    }
+
+    #[test]
+    fn other_fields_hide_no_operations() {
+        let operations = b"\x12\0".repeat(5_000);
+        let groups = [vec![9 << 3 | 3; 200], vec![9 << 3 | 4; 200]].concat();
+        let malformed_in_group = b"\x4b\x12\x01\xff\x4c";
+        let numbers = b"\x10\x81\x01\x4dabcd\x49abcdefgh";
+        for before in [&groups[..], malformed_in_group, numbers] {
+            let message = [before, &operations, b"\xff"].concat();
+            assert_eq!(check(Method::Txn, &message, 128), Err(Error::TooManyOps.into()));
+        }
+    }
+}
