@@ -115,7 +115,7 @@ func TestHTTPHeaderNames(t *testing.T) {
 	answers := map[string][]string{}
 	for _, program := range []string{"etcd", "etch"} {
 		peer, metrics := fmt.Sprintf("127.0.0.1:%d", freePort(t)), fmt.Sprintf("127.0.0.1:%d", freePort(t))
-		s := startServer(t, program, "--listen-peer-urls=http://"+peer, "--listen-metrics-urls=http://"+metrics)
+		s := startServer(t, program, "--listen-peer-urls=http://"+peer, "--listen-metrics-urls=http://"+metrics, "--cors=*")
 		for _, row := range [][2]string{
 			{s.own(), "GET /health"}, {s.own(), "GET /livez"}, {s.own(), "GET /version"}, {s.own(), "POST /version"}, {s.own(), "GET //version"},
 			{s.own(), "OPTIONS /v3/kv/range"}, {s.own(), "GET /v3/kv/range"}, {metrics, "GET /health"}, {metrics, "GET /nothing"},

@@ -222,7 +222,6 @@ func TestJSONTable(t *testing.T) {
 		{"POST", "/v3/watch", `{"create_request":{"key":"Zm9v"}}`, "Grpc-Timeout", "5S"},
 		{"POST", "/v3/election/observe", `{"name":"bm9ib2R5"}`, "Grpc-Timeout", "2S"},
 		{"POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Content-Type", "text/weird"},
-		{"POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Origin", "http://a.example"},
 		{"POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Authorization", "nonsense"},
 	} {
 		// What the server's own port makes of paths is not the gateway's.
@@ -239,11 +238,15 @@ func TestJSONOriginsAndHosts(t *testing.T) {
 	t.Parallel()
 	p := newPair(t, "--cors=http://a.example:80,http://b.example:80", "--host-whitelist=127.0.0.1,good.example")
 	for _, row := range [][]string{
-		{"Origin", "http://a.example:80"}, {"Origin", "http://c.example:80"}, {}, {"Host", "good.example:1"},
+		{"Origin", "http://a.example:80"}, {}, {"Host", "good.example:1"},
 	} {
 		p.Both(t, func(s *Side) string { return s.ask("POST", "/v3/kv/range", `{"key":"Zm9v"}`, row...) })
 		p.Both(t, func(s *Side) string { return s.ask("OPTIONS", "/v3/kv/range", "", row...) })
 	}
+	// The API refuses an origin that is not listed, unlike etcd's: see api_origins_test.go.
+	p.Both(t, func(s *Side) string {
+		return fmt.Sprint(strings.Contains(s.ask("POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Origin", "http://c.example:80"), "Access-Control"))
+	})
 	for _, path := range []string{"/v3/kv/range", "/v3beta/kv/range"} {
 		p.Both(t, func(s *Side) string {
 			return strings.SplitN(s.ask("POST", path, `{"key":"Zm9v"}`, "Host", "evil.example"), " ", 2)[0]

@@ -174,7 +174,7 @@ func TestGrpcProxyPagesForApplications(t *testing.T) {
 		return string(ok[[]byte](t)(io.ReadAll(response.Body))), response.Header.Get("Access-Control-Allow-Origin")
 	}
 	for origin, want := range map[string]string{"https://ours.test": "https://ours.test", "https://other.test": ""} {
-		if list, allowed := members(p, origin); allowed != want || !strings.Contains(list, `"http://proxy.test:2379"`) {
+		if list, allowed := members(p, origin); allowed != want || strings.Contains(list, `"http://proxy.test:2379"`) != (want != "") {
 			t.Errorf("%s: %q, %s", origin, allowed, list)
 		}
 	}

@@ -434,7 +434,7 @@ static SECURITY: &[Flag] = &[
     flag(
         "cors",
         Origins(|c| &mut c.cors),
-        "The web origins that may send requests from a browser. '*' or an empty list allows all origins.",
+        "The web origins that may use the API from a browser. '*' allows all origins. By default, pages of other sites may use the API only if authentication is on.",
     ),
     flag(
         "host-whitelist",

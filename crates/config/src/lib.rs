@@ -192,7 +192,8 @@ pub struct Config {
     pub tls_min_version: String,
     /// The newest version of TLS; empty is the newest supported.
     pub tls_max_version: String,
-    /// The origins allowed by CORS; `*` or an empty set allows any.
+    /// The origins of web pages that may use the API; `*` allows any. An empty set allows any while
+    /// authentication is on.
     pub cors: BTreeSet<String>,
     /// The host names accepted in plain HTTP requests; `*` or an empty set allows any.
     pub host_whitelist: BTreeSet<String>,
@@ -354,7 +355,6 @@ pub fn may_drop_v2_content(stages: &str) -> bool {
 impl Default for Config {
     fn default() -> Config {
         let urls = |text: &str| urls::parse_list(text).unwrap_or_default();
-        let any = || BTreeSet::from(["*".to_owned()]);
         Config {
             name: "default".into(),
             data_dir: String::new(),
@@ -418,8 +418,8 @@ impl Default for Config {
             cipher_suites: Vec::new(),
             tls_min_version: "TLS1.2".into(),
             tls_max_version: String::new(),
-            cors: any(),
-            host_whitelist: any(),
+            cors: BTreeSet::new(),
+            host_whitelist: BTreeSet::from(["*".to_owned()]),
             auth_token: "simple".into(),
             bcrypt_cost: 10,
             auth_token_ttl: 300,

@@ -112,7 +112,7 @@ pub struct Shared {
     /// The limits of requests.
     pub limits: RequestLimits,
     /// The memory in use, and its limit.
-    pub memory: Memory,
+    pub memory: Arc<Memory>,
     /// The access log, the budgets and the traffic counts.
     pub usage: UsageTracker,
     /// Starts the traces of calls, if distributed tracing is on.
@@ -160,7 +160,7 @@ impl Shared {
             snapshots: Snapshots { reading, copying, copies: Arc::default() },
             source: ReplicaFeedState::new(config, member.identity.cluster),
             limits: RequestLimits::new(config),
-            memory: Memory::new(config.memory_limit),
+            memory: Arc::new(Memory::new(config.memory_limit)),
             usage: UsageTracker::new(config, &member.metrics, log, threads)?,
             tracer,
             slow: RecentSlowRequests::default(),

@@ -4,13 +4,14 @@
 //! Each connection has one [`JsonHandler`], which wraps the [`etch_rpc::Handler`] of a member or a
 //! proxy. Both also use the HTTP/1.1 server [`serve_http1`] and the responses in [`page`]. JSON
 //! conversion and the routes are in `etch_json`. Accepting connections and access control are up to
-//! the caller.
+//! the caller, which finds the checks of web pages in [`origin`].
 
 #![forbid(unsafe_code)]
 
 mod body;
 mod call;
 mod http1;
+pub mod origin;
 pub mod page;
 mod socket;
 

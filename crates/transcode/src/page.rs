@@ -1,14 +1,8 @@
 //! Builds the HTTP responses that members and proxies have in common, in the forms of Go's server.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use etch_rpc::PlainBody;
-use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW,
-    CONTENT_ENCODING, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS,
-};
-use http::request::Parts;
+use http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 
@@ -59,22 +53,4 @@ pub fn wrong_method() -> Response<Bytes> {
 /// The response for an unknown path.
 pub fn not_found() -> Response<Bytes> {
     error(StatusCode::NOT_FOUND, "404 page not found")
-}
-
-/// Adds the CORS headers to a response if `allowed`, the value of `--cors`, covers the origin of the
-/// request. An empty set allows any origin, and so does `*`.
-pub fn allow_origin(allowed: &BTreeSet<String>, request: &Parts, headers: &mut HeaderMap) {
-    let is_listed =
-        |origin: &&HeaderValue| origin.to_str().is_ok_and(|text| allowed.contains(text));
-    let origin = if allowed.is_empty() || allowed.contains("*") {
-        Some(HeaderValue::from_static("*"))
-    } else {
-        request.headers.get(ORIGIN).filter(is_listed).cloned()
-    };
-    let Some(origin) = origin else { return };
-    let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-    let names = HeaderValue::from_static("accept, content-type, authorization");
-    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
-    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, names);
 }

@@ -42,7 +42,7 @@ fn a_file_like_etcds_sample_is_read() {
     assert_eq!(config.quota_backend_bytes, 1_000_000_000);
     assert_eq!(config.watch_progress_notify_interval.as_secs(), 600);
     assert_eq!(config.cipher_suites, ["A", "B"]);
-    assert!(config.cors.contains("*"), "a key without a value leaves the default");
+    assert!(config.cors.is_empty(), "a key without a value leaves the default");
     assert_eq!(config.discovery.fallback, "exit", "keys of the v2 era count for nothing");
     assert!(config.given.contains("name") && config.given.contains("pre-vote"));
 }

@@ -18,7 +18,11 @@ pub(crate) fn flags() -> Vec<Flag> {
 fn own() -> Vec<Flag> {
     vec![
         Flag::switch_with("enable-grpc-gateway", true, "serve the API as JSON below /v3/"),
-        Flag::list("cors", &["*"], "comma separated origins whose pages may read the JSON API"),
+        Flag::list(
+            "cors",
+            &[],
+            "comma separated origins whose pages may use the JSON API, or * for all; by default, other sites may use it only if authentication is on",
+        ),
         Flag::text(
             "user",
             "",

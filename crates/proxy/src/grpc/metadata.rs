@@ -82,6 +82,12 @@ pub(super) fn shared(caller: &Caller) -> Metadata {
     Metadata::new(token.chain(leader).chain([(proxy_notice::METADATA, &b"true"[..]), USER_AGENT]))
 }
 
+/// Returns the metadata of a JSON call without a token. The proxy's certificate identifies no user
+/// in such a call.
+pub(super) fn anonymous_json() -> Metadata {
+    Metadata::new([("grpcgateway-accept", &b"*/*"[..]), USER_AGENT])
+}
+
 /// Returns the metadata for the proxy's health checks, which has no token. With authentication
 /// enabled a member denies these calls, but it reports a missing leader first.
 pub(super) fn for_checks() -> Metadata {

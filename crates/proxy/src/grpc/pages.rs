@@ -11,9 +11,8 @@ use etch_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use etch_os::{log_warn, profile};
 use etch_rpc::{Peer, PlainBody};
 use etch_transcode::JsonHandler;
-use etch_transcode::page::{
-    TEXT, allow_origin, error, not_found, packed, page, whole, wrong_method,
-};
+use etch_transcode::origin::{self, Hosts, allow_origin, host_name};
+use etch_transcode::page::{TEXT, error, not_found, packed, page, whole, wrong_method};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri, header};
 use prost::Message as _;
@@ -26,6 +25,8 @@ use super::{Proxy, metadata, relay, upstream};
 const METRICS: &str = "text/plain; version=0.0.4";
 /// The timeout of the health check's read.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of the read that finds out whether authentication is on.
+const LOGIN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for creating the health check's watch.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -46,6 +47,9 @@ pub(super) async fn answer(
     if front.pages_only || !(is_json || head.uri.path() == "/version") {
         return respond(proxy, &head).await.map(whole);
     }
+    if is_json && is_foreign(proxy, &head) && !requires_login(proxy).await {
+        return origin::refusal().map(whole);
+    }
     // Pass the `Host` header on as gRPC metadata, so that `MemberList` can return the address that
     // the client has used.
     if let Some(host) = head.headers.get(header::HOST).cloned() {
@@ -62,6 +66,27 @@ pub(super) async fn answer(
     };
     allow_origin(&config.cors, &head, response.headers_mut());
     response
+}
+
+/// Whether a request comes from a web page of another site that `--cors` does not allow.
+fn is_foreign(proxy: &Proxy, head: &Parts) -> bool {
+    let config = &proxy.shared.config;
+    let advertised = config.advertised.as_deref().and_then(|url| url.rsplit("://").next());
+    let hosts = || Hosts::new(advertised.map(host_name));
+    head.headers.contains_key(header::ORIGIN)
+        && origin::is_foreign(head, config.listen_tls.is_some(), &hosts(), &config.cors)
+}
+
+/// Whether the cluster has authentication on: it refuses a read without a token. Returns false if
+/// the cluster does not answer.
+async fn requires_login(proxy: &Proxy) -> bool {
+    let range =
+        RangeRequest { key: Bytes::from_static(b"a"), serializable: true, ..<_>::default() };
+    let (metadata, message) = (metadata::anonymous_json(), range.encode_to_vec().into());
+    let asked =
+        proxy.upstream.unary(upstream::Request::own(etch_api::Method::Range, &metadata, &message));
+    let answer = tokio::time::timeout(LOGIN_CHECK_TIMEOUT, asked).await;
+    matches!(answer, Ok(Err(status)) if Error::from_message(&status.message) == Some(Error::UserEmpty))
 }
 
 /// Serves the metrics, health, version and profiling pages.

@@ -6,16 +6,13 @@
 //! read as a stream of lines. In the API, reading alarms, users or roles writes an entry to the log
 //! each time; the console has its own routes for them, which do not.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-
-use etch_config::Config;
+use bytes::Bytes;
 use etch_rpc::{Code, Status};
-use http::Method;
-use http::header::ORIGIN;
+use etch_transcode::origin::{Access, Hosts, authority, check_origin, host_name};
 use http::request::Parts;
+use http::{Method, Response, StatusCode};
 
-use crate::http::{authority, host_name};
+use crate::http::{TlsInfo, error};
 
 /// Calls that change nothing.
 const READS: &[&str] = &[
@@ -46,72 +43,34 @@ pub fn check_call(method: &Method, path: &str, has_users: bool) -> Result<(), St
     Err(Status::new(Code::PermissionDenied, why))
 }
 
-/// The host names that the console accepts.
-pub struct Hosts {
-    /// The allowed host names. `None` allows any name.
-    names: Option<BTreeSet<String>>,
-}
-
-impl Hosts {
-    /// The names of `--host-whitelist`, and those that the member listens on or advertises. Without the flag, client
-    /// ports accept any name; the console is made for browsers, and does not.
-    pub fn new(config: &Config) -> Hosts {
-        let listed = &config.host_whitelist;
-        let is_given = config.given.contains("host-whitelist");
-        if is_given && (listed.is_empty() || listed.contains("*")) {
-            return Hosts { names: None };
+/// The refusal of a request that may come from another site's page; `None` if it is accepted.
+pub fn refuse(head: &Parts, hosts: &Hosts) -> Option<Response<Bytes>> {
+    let is_tls = head.extensions.get::<TlsInfo>().is_some();
+    match check_origin(head, is_tls, hosts) {
+        Access::Granted => None,
+        Access::WrongHost => {
+            let name = host_name(authority(head));
+            let why = format!(
+                "The console does not go by the name {name:?}.\n\n\
+                 Open it by its IP address, or add the name to --host-whitelist.\n\
+                 This keeps other web sites from reaching it by \"DNS rebinding\"."
+            );
+            Some(error(StatusCode::MISDIRECTED_REQUEST, &why))
         }
-        let urls = [&config.listen_console_urls, &config.advertise_client_urls];
-        let own = urls.into_iter().flatten().filter_map(|url| url.split_host());
-        let own = own.map(|(host, _)| host.to_ascii_lowercase());
-        let names = own.chain(listed.iter().map(|name| name.to_ascii_lowercase()));
-        Hosts { names: Some(names.chain(["localhost".to_owned()]).collect()) }
-    }
-
-    /// Whether the host of a request is accepted. An IP address always is: DNS rebinding points another site's name at
-    /// our address, so it needs a name.
-    fn has(&self, host: &str) -> bool {
-        let name = host_name(host).trim_start_matches('[').trim_end_matches(']');
-        let Some(names) = &self.names else { return true };
-        name.parse::<IpAddr>().is_ok() || names.contains(&name.to_ascii_lowercase())
-    }
-}
-
-/// The result of checking a request's host and origin.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Access {
-    /// The request comes from the console's own page, or has no `Origin` header.
-    Granted,
-    /// The request's host name is not allowed. The string tells the user what to do.
-    WrongHost(String),
-    /// The request comes from another site's page.
-    WrongOrigin,
-}
-
-/// Checks the headers `Host` and `Origin`. Over TLS the browser has checked the host name itself.
-pub fn check_origin(head: &Parts, is_tls: bool, hosts: &Hosts) -> Access {
-    let host = authority(head);
-    if !is_tls && !hosts.has(host) {
-        let name = host_name(host);
-        return Access::WrongHost(format!(
-            "The console does not go by the name {name:?}.\n\n\
-             Open it by its IP address, or add the name to --host-whitelist.\n\
-             This keeps other web sites from reaching it by \"DNS rebinding\"."
-        ));
-    }
-    let Some(origin) = head.headers.get(ORIGIN) else { return Access::Granted };
-    let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    match origin {
-        Some((_, from)) if from.eq_ignore_ascii_case(host) => Access::Granted,
-        _ => Access::WrongOrigin,
+        Access::WrongOrigin => {
+            Some(error(StatusCode::FORBIDDEN, "only the console's own page may ask here"))
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use http::Request;
 
     use super::*;
+    use crate::http::own_hosts;
 
     #[test]
     fn nothing_is_changed_while_authentication_is_off() {
@@ -142,13 +101,13 @@ mod tests {
         let url = "http://db1.example:2379";
         let args = [format!("--advertise-client-urls={url}"), "--listen-client-urls=".to_owned()];
         let mut config = etch_config::read(&args, None).expect("valid");
-        let hosts = Hosts::new(&config);
+        let hosts = own_hosts(&config);
         for host in ["127.0.0.1:1", "[::1]:1", "[::1]", "localhost", "LOCALHOST:1", "db1.example:9"]
         {
             assert_eq!(asked(host, None, &hosts), Access::Granted, "{host}");
         }
         for host in ["evil.example:1", "", "127.0.0.1.evil.example", "evil.example:1:1"] {
-            assert!(matches!(asked(host, None, &hosts), Access::WrongHost(_)), "{host}");
+            assert_eq!(asked(host, None, &hosts), Access::WrongHost, "{host}");
         }
         for (origin, access) in [
             ("http://localhost:1", Access::Granted),
@@ -160,10 +119,10 @@ mod tests {
             assert_eq!(asked("localhost:1", Some(origin), &hosts), access, "{origin}");
         }
         config.host_whitelist = BTreeSet::from(["evil.example".to_owned()]);
-        assert_eq!(asked("evil.example:1", None, &Hosts::new(&config)), Access::Granted);
+        assert_eq!(asked("evil.example:1", None, &own_hosts(&config)), Access::Granted);
         config.host_whitelist = BTreeSet::from(["*".to_owned()]);
-        assert_ne!(asked("evil.example:1", None, &Hosts::new(&config)), Access::Granted);
+        assert_ne!(asked("evil.example:1", None, &own_hosts(&config)), Access::Granted);
         config.given.insert("host-whitelist".to_owned());
-        assert_eq!(asked("evil.example:1", None, &Hosts::new(&config)), Access::Granted);
+        assert_eq!(asked("evil.example:1", None, &own_hosts(&config)), Access::Granted);
     }
 }

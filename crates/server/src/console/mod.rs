@@ -19,6 +19,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use etch_config::Config;
 use etch_rpc::{Handler, Peer, PlainBody, Status};
+use etch_transcode::origin::Hosts;
 use etch_transcode::{JsonHandler, PREFIX};
 use futures_util::future::join;
 use http::header::{
@@ -28,12 +29,11 @@ use http::header::{
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 
-use self::access::{Access, Hosts};
 use self::cluster::Cluster;
 use self::events::Events;
 use self::history::History;
 use crate::calls::NetThreadState;
-use crate::http::{TlsInfo, error, finish, not_found, page, whole, wrong_method};
+use crate::http::{error, finish, not_found, own_hosts, page, whole, wrong_method};
 use crate::shared::Shared;
 
 /// The state that the console's connections share.
@@ -51,7 +51,7 @@ impl Console {
             return None;
         }
         Some(Console {
-            hosts: Hosts::new(config),
+            hosts: own_hosts(config),
             history: History::default(),
             cluster: Cluster::new(config),
             events: Events::default(),
@@ -78,7 +78,7 @@ pub async fn respond(
     body: PlainBody,
 ) -> Response<PlainBody> {
     let path = head.uri.path();
-    let mut response = if let Some(refused) = refuse(console, &head) {
+    let mut response = if let Some(refused) = access::refuse(&head, &console.hosts) {
         finish(&head, refused).map(whole)
     } else if path.starts_with(PREFIX) {
         match access::check_call(&head.method, path, net.member.auth.is_enabled()) {
@@ -104,19 +104,6 @@ pub fn waiting_page(why: &str) -> Response<Bytes> {
     let mut response = error(StatusCode::SERVICE_UNAVAILABLE, &text);
     response.headers_mut().insert(REFRESH, HeaderValue::from_static("3"));
     response
-}
-
-/// The refusal of a request that may come from another site's page; `None` if it is accepted.
-fn refuse(console: &Console, head: &Parts) -> Option<Response<Bytes>> {
-    let is_tls = head.extensions.get::<TlsInfo>().is_some();
-    let (status, why) = match access::check_origin(head, is_tls, &console.hosts) {
-        Access::Granted => return None,
-        Access::WrongHost(why) => (StatusCode::MISDIRECTED_REQUEST, why),
-        Access::WrongOrigin => {
-            (StatusCode::FORBIDDEN, "only the console's own page may ask here".to_owned())
-        }
-    };
-    Some(error(status, &why))
 }
 
 /// Answers requests for the console's static files, and for the API routes that only the console has.

@@ -3,16 +3,19 @@
 
 mod health;
 mod pages;
+#[cfg(feature = "pprof")]
+mod profile;
 mod query;
 mod serve;
 mod source;
 
+pub use etch_transcode::origin::host_name;
 pub use etch_transcode::page::{error, not_found, packed, page, text, whole, wrong_method};
 pub use health::unhealthy;
 pub use pages::{
-    Pages, Settings, Site, TlsInfo, authority, finish, member_list, metrics_page, redirect,
+    Pages, Settings, Site, TlsInfo, finish, member_list, metrics_page, own_hosts, redirect,
 };
-pub use query::{cleaned, host_name, pairs};
+pub use query::{cleaned, pairs};
 pub use serve::serve_port;
 
 #[cfg(test)]

@@ -14,13 +14,16 @@ use etch_os::log_warn;
 use etch_os::logging::Logger;
 use etch_os::metrics::process::open_files;
 use etch_raft_node::{Progress, RaftStatus};
+use etch_transcode::PREFIX;
+use etch_transcode::origin::{self, Hosts, authority, host_name};
 use etch_transcode::page::{TEXT, error, not_found, packed, page, wrong_method};
-use http::header::{CONTENT_LENGTH, HOST, LOCATION};
+use http::header::{CONTENT_LENGTH, LOCATION, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 
 use super::query;
+use crate::memory::Memory;
 use crate::process::join_state::JoinState;
 
 /// The reason why a health check has failed. The message is part of the response.
@@ -133,8 +136,10 @@ pub trait Member {
 /// The configuration of the pages.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The origins allowed by CORS; `*` or an empty set allows any.
+    /// The origins of `--cors`.
     pub cors: BTreeSet<String>,
+    /// The host names under which a page counts as the member's own.
+    pub hosts: Hosts,
     /// The accepted host names; `*` or an empty set allows any.
     pub host_whitelist: BTreeSet<String>,
     /// Whether `/debug/pprof/` answers (`--enable-pprof`, and at the log level of debug).
@@ -170,6 +175,7 @@ impl Settings {
         let election = Duration::from_millis(config.election_timeout);
         Settings {
             cors: config.cors.clone(),
+            hosts: own_hosts(config),
             host_whitelist: config.host_whitelist.clone(),
             pprof: cfg!(feature = "pprof") && (config.enable_pprof || config.log_level == "debug"),
             read_timeout: READ_TIMEOUT + 2 * election,
@@ -182,7 +188,7 @@ impl Settings {
 
     /// The refusal of a request without TLS whose host is not allowed.
     pub fn refuse_host(&self, request: &Parts, log: &Logger) -> Option<Response<Bytes>> {
-        let host = query::host_name(authority(request));
+        let host = host_name(authority(request));
         let allowed = &self.host_whitelist;
         if allowed.is_empty() || allowed.contains("*") || allowed.contains(host) {
             return None;
@@ -194,6 +200,18 @@ impl Settings {
         );
         Some(error(StatusCode::MISDIRECTED_REQUEST, &wrong_host(host)))
     }
+}
+
+/// The names of `--host-whitelist`, and those that the member advertises or that its console listens on. Unlike in
+/// [`Settings::refuse_host`], the default of the flag adds no name.
+pub fn own_hosts(config: &Config) -> Hosts {
+    let listed = &config.host_whitelist;
+    if config.given.contains("host-whitelist") && (listed.is_empty() || listed.contains("*")) {
+        return Hosts::ANY;
+    }
+    let urls = [&config.listen_console_urls, &config.advertise_client_urls];
+    let own = urls.into_iter().flatten().filter_map(|url| Some(url.split_host()?.0));
+    Hosts::new(own.chain(listed.iter().map(String::as_str)))
 }
 
 /// Which pages a port has.
@@ -217,6 +235,8 @@ pub struct Site<M> {
     pub(super) metrics: Arc<Metrics>,
     pub(super) log: Logger,
     pub(super) settings: Settings,
+    #[cfg_attr(not(feature = "pprof"), expect(dead_code, reason = "only profiles reserve memory"))]
+    memory: Arc<Memory>,
     /// The process state behind the `auto_join` or `replica` readiness check. Neither check exists
     /// if this is `None`.
     pub join: Option<Arc<JoinState>>,
@@ -240,8 +260,14 @@ pub fn member_list(member: &impl Member) -> String {
 
 impl<M: Member> Site<M> {
     /// The pages of this member.
-    pub fn new(member: M, metrics: Arc<Metrics>, log: Logger, settings: Settings) -> Site<M> {
-        Site { member, metrics, log, settings, join: None }
+    pub fn new(
+        member: M,
+        metrics: Arc<Metrics>,
+        memory: Arc<Memory>,
+        log: Logger,
+        settings: Settings,
+    ) -> Site<M> {
+        Site { member, metrics, log, settings, memory, join: None }
     }
 
     /// Answers a request on a port with these pages.
@@ -290,10 +316,29 @@ impl<M: Member> Site<M> {
     /// The refusal of a request on a client port; `None` if it is accepted.
     pub fn refuse(&self, request: &Parts) -> Option<Response<Bytes>> {
         // DNS rebinding does not work over TLS, where the browser checks the name against the certificate.
-        if request.extensions.get::<TlsInfo>().is_some() {
-            return self.refuse_named(request);
+        let is_tls = request.extensions.get::<TlsInfo>().is_some();
+        let refused = match is_tls {
+            true => self.refuse_named(request),
+            false => self.settings.refuse_host(request, &self.log),
+        };
+        refused.or_else(|| self.refuse_foreign(request, is_tls))
+    }
+
+    /// Refuses the API calls of a foreign web page while authentication is off. That includes its preflight requests
+    /// for any path, because a browser can make gRPC calls over TLS.
+    fn refuse_foreign(&self, request: &Parts, is_tls: bool) -> Option<Response<Bytes>> {
+        let Settings { hosts, cors, .. } = &self.settings;
+        let is_for_api =
+            request.method == Method::OPTIONS || request.uri.path().starts_with(PREFIX);
+        if !is_for_api
+            || !origin::is_foreign(request, is_tls, hosts, cors)
+            || self.member.auth_is_on()
+        {
+            return None;
         }
-        self.settings.refuse_host(request, &self.log)
+        let from = request.headers[ORIGIN].to_str().unwrap_or_default();
+        log_warn!(self.log, "rejecting a request of a web page that --cors does not allow", "origin" => from);
+        Some(origin::refusal())
     }
 
     /// The responses of a client port that come before routing: to OPTIONS, and the redirect to a cleaned path.
@@ -341,7 +386,8 @@ impl<M: Member> Site<M> {
             "/debug/pprof" if self.settings.pprof => redirect(request, "/debug/pprof/"),
             #[cfg(feature = "pprof")]
             path if path.starts_with("/debug/pprof/") && self.settings.pprof => {
-                profile(path.to_owned(), request.uri.query().map(str::to_owned)).await
+                let query = request.uri.query().map(str::to_owned);
+                super::profile::respond(&self.memory, path.to_owned(), query).await
             }
             _ => not_found(),
         }
@@ -400,7 +446,7 @@ impl<M: Member> Site<M> {
 
     /// Adds the CORS headers, if the request's origin is allowed.
     pub fn allow_origin(&self, request: &Parts, headers: &mut HeaderMap) {
-        etch_transcode::page::allow_origin(&self.settings.cors, request, headers);
+        origin::allow_origin(&self.settings.cors, request, headers);
     }
 }
 
@@ -432,31 +478,9 @@ fn raft_json(status: &RaftStatus) -> String {
     )
 }
 
-/// The host that a request is for, with its port, as the client names it.
-pub fn authority(request: &Parts) -> &str {
-    match request.uri.authority() {
-        Some(authority) => authority.as_str(),
-        None => request.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default(),
-    }
-}
-
 /// A plain text response without further headers, as Go sends a body that it has sniffed as text.
 pub(super) fn guessed_text(body: &'static str) -> Response<Bytes> {
     page(TEXT, body)
-}
-
-/// A page below `/debug/pprof/`.
-#[cfg(feature = "pprof")]
-async fn profile(path: String, query: Option<String>) -> Response<Bytes> {
-    let made =
-        tokio::task::spawn_blocking(move || etch_os::profile::answer(&path, query.as_deref()));
-    let Ok(made) = made.await else {
-        return error(StatusCode::INTERNAL_SERVER_ERROR, "the server has stopped");
-    };
-    let mut response = page(made.kind, made.body);
-    *response.status_mut() =
-        StatusCode::from_u16(made.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    response
 }
 
 /// A temporary redirect to `path` that keeps the query.

@@ -56,20 +56,6 @@ pub fn cleaned(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
-/// The value of a `Host` header without its port, if it has one.
-pub fn host_name(host: &str) -> &str {
-    match host.strip_prefix('[') {
-        Some(rest) => match rest.split_once("]:") {
-            Some((name, port)) if !port.contains([':', '[', ']']) => name,
-            _ => host,
-        },
-        None => match host.split_once(':') {
-            Some((name, port)) if !port.contains([':', '[', ']']) => name,
-            _ => host,
-        },
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -110,20 +96,6 @@ mod tests {
             ("/", None),
         ] {
             assert_eq!(cleaned(path).as_deref(), clean, "{path}");
-        }
-    }
-
-    #[test]
-    fn hosts_are_gos() {
-        for (host, name) in [
-            ("localhost", "localhost"),
-            ("localhost.:2379", "localhost."),
-            ("127.0.0.1:2379", "127.0.0.1"),
-            ("[::1]:2379", "::1"),
-            ("localhost:::::", "localhost:::::"),
-            ("", ""),
-        ] {
-            assert_eq!(host_name(host), name);
         }
     }
 }

@@ -116,7 +116,8 @@ impl Member for Fake {
 fn settings() -> Settings {
     let any = BTreeSet::from(["*".to_owned()]);
     Settings {
-        cors: any.clone(),
+        cors: BTreeSet::new(),
+        hosts: own_hosts(&Config::default()),
         host_whitelist: any,
         pprof: false,
         read_timeout: Duration::from_secs(7),
@@ -127,7 +128,8 @@ fn settings() -> Settings {
 
 fn site(member: &Fake, settings: Settings) -> Site<Fake> {
     let metrics = Arc::new(Metrics::new(&Config::default()));
-    Site::new(member.clone(), metrics, Logger::discard(), settings)
+    let memory = Arc::new(crate::memory::Memory::new(u64::MAX));
+    Site::new(member.clone(), metrics, memory, Logger::discard(), settings)
 }
 
 async fn ask(pages: &Site<Fake>, method: &str, path: &str) -> Response<Bytes> {

@@ -16,15 +16,16 @@ use etch_rpc::{
 };
 use etch_transcode::{Common, JsonHandler, PREFIX};
 use futures_util::FutureExt as _;
-use http::Response;
+use http::header::ORIGIN;
 use http::request::Parts;
+use http::{Response, StatusCode};
 
 use super::failover::{Dismissal, Failover};
 use super::peer;
 use super::port::PortKind;
 use crate::calls::NetThreadState;
 use crate::console::{self, Console};
-use crate::http::{Pages, Settings, Site, TlsInfo, redirect, whole};
+use crate::http::{Pages, Settings, Site, TlsInfo, error, redirect, whole};
 use crate::services;
 use crate::shared::Shared;
 
@@ -56,7 +57,8 @@ impl HttpApis {
                 max_message: limits.max_recv_message,
             })
         });
-        let mut site = Site::new(Arc::clone(member), metrics, log, Settings::new(config));
+        let memory = Arc::clone(&shared.memory);
+        let mut site = Site::new(Arc::clone(member), metrics, memory, log, Settings::new(config));
         site.join = shared.join.clone();
         Self { site, console, json, clients_have_json, failover: Arc::default() }
     }
@@ -171,6 +173,12 @@ impl HttpRouter {
         let NetHandler { net, apis, kind, secured, .. } = &self.handler;
         head.extensions.extend(secured.map(TlsInfo::into_extensions).unwrap_or_default());
         if *kind == PortKind::Peer {
+            // Only a browser sends `Origin` to this port. A page could write blindly, like a replica or a member.
+            if head.method != http::Method::GET && head.headers.contains_key(ORIGIN) {
+                return Ok(
+                    error(StatusCode::FORBIDDEN, "the peer port serves no web pages").map(whole)
+                );
+            }
             return peer::respond(net, &self.peer, head, body).await;
         }
         let Some(json) = &self.json else { return Err((head, body)) };
