@@ -61,7 +61,12 @@ func TestRestoredWithoutClusterFlags(t *testing.T) {
 	first.says(t, `"warn"`, "differ from the flags", "localhost:2380", c.initial(1))
 	endsWith(t, second, separateClusters)
 
-	// A founder is refused too, and can then be added.
+	// A member that is restored with the right flags is refused too.
+	fine(t, os.RemoveAll(second.Dir))
+	restoreTo(t, backup, second.Dir, "--name="+c.name(1), "--initial-cluster="+c.list(0, 1), "--initial-advertise-peer-urls="+c.peers[1])
+	endsWith(t, second, "already runs as the only member")
+
+	// So is a founder, which can then be added.
 	fine(t, os.RemoveAll(second.Dir))
 	refusesToFound(t, second, separateClusters)
 	ok[*clientv3.MemberUpdateResponse](t)(newClient(t, first).MemberUpdate(timeout(), c.id(t, 0), []string{c.peers[0]}))
@@ -194,6 +199,17 @@ func TestNoEmptyClusterBesideTheData(t *testing.T) {
 		if _, err := os.Stat(filepath.Join(dir, "member")); err == nil {
 			t.Error("a refused start has left a directory")
 		}
+	}
+
+	// A member with --auto-join waits for `cluster init`, which is refused.
+	c := newCluster(t, []string{"etch"})
+	c.start(t)
+	c.members[0].Stop(t, syscall.SIGTERM)
+	c.members[0].Dir = filepath.Dir(c.members[0].Dir)
+	c.configureAuto(0, "--initial-cluster="+c.list(0))
+	c.launch(t, 0)
+	if _, out, code := clusterCommand(t, "init", "--peer-url="+c.peers[0]); code == 0 || !strings.Contains(out, "has the data of this member") {
+		t.Errorf("cluster init: exit code %d\n%s", code, out)
 	}
 
 	// A nested instance has another peer URL.

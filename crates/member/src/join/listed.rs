@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::bail;
 use bytes::Bytes;
 use etch_config::{Config, urls};
+use etch_net::InitialCluster;
 use etch_os::logging::Logger;
 use etch_state::members::Member as MemberRow;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -68,6 +69,18 @@ impl<'a> ListCheck<'a> {
     }
 }
 
+/// Returns the members in the flags or in DNS, if this member is one of them. A member with data needs no list, so a
+/// list that cannot be read refuses nothing.
+pub(super) async fn read(
+    config: &Config,
+    names: &impl NameResolver,
+    log: &Logger,
+) -> Option<InitialCluster> {
+    let listed = tokio::time::timeout(TIMEOUT, super::initial_cluster(config, names, log)).await;
+    // The default list has an entry `default`, whatever the name of the member is.
+    listed.ok()?.ok().filter(|listed| listed.urls_of(&config.name).is_ok())
+}
+
 /// See [`ListCheck::run`]. `stored` are the members in the data directory.
 pub(super) async fn check(
     config: &Config,
@@ -76,11 +89,8 @@ pub(super) async fn check(
     names: &impl NameResolver,
     log: &Logger,
 ) -> anyhow::Result<()> {
-    // A restart does not need the list, so a list that cannot be read refuses nothing.
-    let listed = tokio::time::timeout(TIMEOUT, super::initial_cluster(config, names, log)).await;
-    let Ok(Ok(listed)) = listed else { return Ok(()) };
-    // The default list has an entry `default`, whatever the name of the member is.
-    let Ok(own) = listed.urls_of(&config.name) else { return Ok(()) };
+    let Some(listed) = read(config, names, log).await else { return Ok(()) };
+    let own = listed.urls_of(&config.name).unwrap_or_default();
     let own = [urls::strings(own), urls::strings(&config.initial_advertise_peer_urls)].concat();
     let mut others = listed.urls_of_others(&config.name);
     others.retain(|url| !stored.iter().any(|row| row.is_learner && row.peer_urls.contains(url)));

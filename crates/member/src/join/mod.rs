@@ -103,6 +103,35 @@ pub fn check_no_quorum(
     block_on(|| force::check_no_quorum(config, client, removal, log))
 }
 
+/// Refuses a member of a new or restored `cluster` that has had no leader yet, if a listed member serves alone in another
+/// cluster. It blocks while the listed members are asked.
+///
+/// # Errors
+/// The text names that member.
+pub fn check_none_alone(
+    config: &Config,
+    client: &etch_raft_transport::Client,
+    cluster: u64,
+    log: &Logger,
+) -> anyhow::Result<()> {
+    block_on(async || {
+        let Some(listed) = listed::read(config, &SystemResolver, log).await else { return Ok(()) };
+        let answers = ask_others(config, &listed, client).await;
+        answers.iter().filter(|running| running.cluster != cluster).try_for_each(check_not_alone)
+    })
+}
+
+/// Returns the answers of the other listed members. In a new cluster they usually do not answer yet.
+async fn ask_others(
+    config: &Config,
+    initial: &InitialCluster,
+    peers: &impl Peers,
+) -> Vec<ask::RunningCluster> {
+    let urls = initial.urls_of_others(&config.name);
+    let ask = |url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT);
+    join_all(urls.chunks(1).map(ask)).await.into_iter().flatten().collect()
+}
+
 fn block_on<T: Send, F: Future<Output = anyhow::Result<T>>>(
     task: impl FnOnce() -> F + Send,
 ) -> anyhow::Result<T> {
@@ -229,11 +258,7 @@ async fn check_never_bootstrapped(
     peers: &impl Peers,
     log: &Logger,
 ) -> anyhow::Result<()> {
-    let urls = initial.urls_of_others(&config.name);
-    let answers =
-        join_all(urls.chunks(1).map(|url| ask::members(peers, url, BOOTSTRAP_CHECK_TIMEOUT))).await;
-    // Errors are ignored: in a new cluster the others usually do not answer yet.
-    let answers: Vec<ask::RunningCluster> = answers.into_iter().flatten().collect();
+    let answers = ask_others(config, initial, peers).await;
     let known = |running: &&ask::RunningCluster| {
         running.members.iter().any(|m| m.id == us.id && m.has_run())
     };
@@ -276,9 +301,9 @@ fn check_not_alone(running: &ask::RunningCluster) -> anyhow::Result<()> {
     }
     Err(anyhow!(
         "the members of --initial-cluster would serve as separate clusters: {} already runs as the only member of \
-         cluster {:x}, as after a start without settings. To keep its data, add this member there with `etchctl member \
-         add`, and start it with --initial-cluster-state=existing. To create a new cluster instead, stop that member, \
-         and give it a new data directory",
+         cluster {:x}, as after a start without settings, or a restore without --name and --initial-cluster. Stop that \
+         member, and repeat its restore with those flags or give it a new data directory. To use the data of that member \
+         instead, add this member there with `etchctl member add`",
         running.source_url,
         running.cluster
     ))

@@ -125,6 +125,10 @@ impl<'a> Startup<'a> {
             check_alone(SoleFounder { identity: recovered.identity, is_empty: false })?;
         }
         if recovered.founders.len() > 1 {
+            if !self.is_new {
+                let client = Client::new(self.dialer.clone());
+                join::check_none_alone(self.config, &client, recovered.identity.cluster, log)?;
+            }
             let others = founders::Uncompared {
                 began_empty: recovered.member.state.store().revision() == 1,
                 members: recovered.founders.iter().copied().filter(|id| *id != us).collect(),
