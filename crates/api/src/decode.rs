@@ -20,7 +20,7 @@ use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use crate::schema::Kind::{self, Blob, Bool, Nested, Text, Varint, Varint32, Varints};
 use crate::schema::{Fields, SCHEMA, fields_of};
-use crate::{Status, wire};
+use crate::{Status, committed, wire};
 
 /// Go's limit on the nesting depth of messages, including the outermost message.
 pub const MAX_DEPTH: usize = 10_000;
@@ -70,10 +70,26 @@ impl From<Broken> for Status {
     }
 }
 
+/// The rules by which a message is decoded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    /// The rules of etcd 3.7 for a client's request.
+    Request,
+    /// The more lenient rules of [`committed`].
+    Committed,
+}
+
 /// Decodes a message as Go would.
 pub fn decode<M: Message + Default + Name>(bytes: &Bytes) -> Result<M, Broken> {
+    decode_as(bytes, Dialect::Request)
+}
+
+pub(crate) fn decode_as<M: Message + Default + Name>(
+    bytes: &Bytes,
+    dialect: Dialect,
+) -> Result<M, Broken> {
     M::decode(bytes.clone()).or_else(|_| {
-        let clean = Clean::new::<M>(bytes)?;
+        let clean = Clean::new::<M>(bytes, dialect)?;
         // The cleaned bytes are valid, so prost can fail only at its depth limit. Only transactions
         // can be nested that deeply, and `decode_txn` handles them.
         M::decode(clean.bytes()).map_err(|_| Broken::Depth)
@@ -90,8 +106,12 @@ pub fn decode_streamed<M: Message + Default + Name>(message: &Bytes) -> Result<M
 /// Decodes a transaction as Go would, up to Go's nesting limit. Dropping the result recurses, and
 /// needs a stack of `etch_state::txn::STACK`.
 pub fn decode_txn(bytes: &Bytes) -> Result<TxnRequest, Broken> {
+    decode_txn_as(bytes, Dialect::Request)
+}
+
+pub(crate) fn decode_txn_as(bytes: &Bytes, dialect: Dialect) -> Result<TxnRequest, Broken> {
     TxnRequest::decode(bytes.clone()).or_else(|_| {
-        let clean = Clean::new::<TxnRequest>(bytes)?;
+        let clean = Clean::new::<TxnRequest>(bytes, dialect)?;
         if clean.depth < PROST_DEPTH {
             return TxnRequest::decode(clean.bytes()).map_err(|_| Broken::Format);
         }
@@ -126,7 +146,7 @@ struct Level {
 }
 
 impl<'a> Clean<'a> {
-    fn new<M: Name>(source: &'a [u8]) -> Result<Self, Broken> {
+    fn new<M: Name>(source: &'a [u8], dialect: Dialect) -> Result<Self, Broken> {
         let fields = fields_of::<M>();
         let mut clean = Self { source, pieces: Vec::new(), depth: 1 };
         let mut levels = vec![Level { fields, end: source.len(), piece: None, len: 0 }];
@@ -137,13 +157,16 @@ impl<'a> Clean<'a> {
                 continue;
             }
             let start = at;
-            let (number, wire_type) = take_key(source, &mut at, level.end, MAX_FIELD)?;
+            let (number, wire_type) = match dialect {
+                Dialect::Request => take_key(source, &mut at, level.end, MAX_FIELD)?,
+                Dialect::Committed => committed::take_key(&source[..level.end], &mut at)?,
+            };
             let key = start..at;
             let known = level.fields.iter().find(|(known, ..)| *known == number);
             match (known.map(|(_, kind, _)| *kind), wire_type) {
                 (Some(Nested(message)), 2) => {
                     let value = take_value(source, &mut at, level.end)?;
-                    if levels.len() == MAX_DEPTH {
+                    if levels.len() == MAX_DEPTH && dialect == Dialect::Request {
                         return Err(Broken::Depth);
                     }
                     at = value.start;
@@ -151,12 +174,19 @@ impl<'a> Clean<'a> {
                     continue;
                 }
                 (Some(kind @ (Blob | Text | Varints)), 2) => {
-                    check(kind, &source[take_value(source, &mut at, level.end)?])?;
+                    let value = take_value(source, &mut at, level.end)?;
+                    if dialect == Dialect::Request {
+                        check(kind, &source[value])?;
+                    }
                 }
                 (Some(Varint | Varint32 | Bool | Varints), 0) => {
                     skip(source, &mut at, level.end, number, wire_type)?;
                 }
                 // Drop a field that is unknown or has the wrong wire type.
+                _ if dialect == Dialect::Committed => {
+                    committed::skip(&source[..level.end], &mut at, wire_type)?;
+                    continue;
+                }
                 _ => {
                     skip(source, &mut at, level.end, number, wire_type)?;
                     continue;
@@ -543,11 +573,11 @@ mod tests {
         let state =
             ConfState { voters: vec![1, 1 << 40], auto_leave: Some(false), ..Default::default() };
         let bytes = Bytes::from(state.encode_to_vec());
-        let clean = Clean::new::<ConfState>(&bytes).unwrap();
+        let clean = Clean::new::<ConfState>(&bytes, Dialect::Request).unwrap();
         assert_eq!(clean.bytes(), bytes);
         let txn = bomb(3, &field(1, &field(3, b"key")));
         let honest = TxnRequest::encode_to_vec(&decode_txn(&txn).unwrap());
         let bytes = Bytes::from(honest);
-        assert_eq!(Clean::new::<TxnRequest>(&bytes).unwrap().bytes(), bytes);
+        assert_eq!(Clean::new::<TxnRequest>(&bytes, Dialect::Request).unwrap().bytes(), bytes);
     }
 }

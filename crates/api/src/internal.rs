@@ -153,8 +153,8 @@ pub fn encoded_len(header: &Header<'_>, kind: RequestKind, body_len: usize) -> u
 pub struct InternalEntry {
     /// The request ID: `header.ID`, or the top-level `ID` of old etcd releases if `header.ID` is 0.
     pub id: u64,
-    /// The name of the user who sent the request, in valid UTF-8. Empty while authentication is
-    /// disabled.
+    /// The name of the user who sent the request. Empty while authentication is disabled. In an
+    /// entry of etcd 3.5 or 3.6, the name need not be UTF-8.
     pub username: Bytes,
     /// The auth store's revision when the user was authenticated. Zero while authentication is
     /// disabled.
@@ -163,13 +163,6 @@ pub struct InternalEntry {
     pub kind: Option<RequestKind>,
     /// The encoded request, which has not been validated.
     pub body: Bytes,
-}
-
-impl InternalEntry {
-    /// Returns the name of the user who sent the request.
-    pub fn username(&self) -> &str {
-        std::str::from_utf8(&self.username).unwrap_or_default()
-    }
 }
 
 /// Returns the request id in the header of a raft entry. This is cheaper than [`decode_entry`].
@@ -225,7 +218,7 @@ fn decode_header(mut header: Bytes, entry: &mut InternalEntry) -> Result<(), Dec
         let (tag, wire_type) = encoding::decode_key(&mut header)?;
         match (tag, wire_type) {
             (1, WireType::Varint) => entry.id = encoding::decode_varint(&mut header)?,
-            (2, WireType::LengthDelimited) => entry.username = take_name(&mut header)?,
+            (2, WireType::LengthDelimited) => entry.username = wire::take_bytes(&mut header)?,
             (3, WireType::Varint) => entry.auth_revision = encoding::decode_varint(&mut header)?,
             (tag, wire_type) => {
                 encoding::skip_field(wire_type, tag, &mut header, DecodeContext::default())?
@@ -233,18 +226,6 @@ fn decode_header(mut header: Bytes, entry: &mut InternalEntry) -> Result<(), Dec
         }
     }
     Ok(())
-}
-
-fn take_name(header: &mut Bytes) -> Result<Bytes, DecodeError> {
-    let mut checked = String::new();
-    let mut ahead = header.clone();
-    encoding::string::merge(
-        WireType::LengthDelimited,
-        &mut checked,
-        &mut ahead,
-        DecodeContext::default(),
-    )?;
-    wire::take_bytes(header)
 }
 
 #[cfg(test)]
@@ -306,7 +287,7 @@ mod tests {
         let body = put().encode_to_vec();
         let data = encode_entry_from(&header, RequestKind::Put, &body);
         let entry = decode_entry(&data).unwrap();
-        assert_eq!((entry.id, entry.username(), entry.auth_revision), (4, "ann", 2));
+        assert_eq!((entry.id, &entry.username[..], entry.auth_revision), (4, &b"ann"[..], 2));
         assert_eq!(entry.body, body);
         let range = data.as_ptr_range();
         assert!(range.contains(&entry.body.as_ptr()) && range.contains(&entry.username.as_ptr()));
@@ -353,8 +334,5 @@ mod tests {
             let _ = decode_entry(&data.slice(..cut));
         }
         assert!(decode_entry(&data.slice(..data.len() - 1)).is_err());
-        let mut bad_name = BytesMut::new();
-        wire::field_bytes(HEADER, b"\x12\x01\xff", &mut bad_name);
-        assert!(decode_entry(&bad_name.freeze()).is_err());
     }
 }

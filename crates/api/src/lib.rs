@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod canonical;
+pub mod committed;
 pub mod decode;
 pub mod error;
 pub mod guard;

@@ -30,7 +30,11 @@ pub enum Origin {
 impl Origin {
     /// The origin of an alarm that this caller raises.
     pub(crate) fn of(who: Who<'_>) -> Self {
-        if who.username == QUOTA_USER && who.revision == 0 { Self::Quota } else { Self::Other }
+        if who.username == QUOTA_USER.as_bytes() && who.revision == 0 {
+            Self::Quota
+        } else {
+            Self::Other
+        }
     }
 }
 

@@ -6,16 +6,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etch_api::decode::{Broken, decode_txn};
+use etch_api::committed::{self, ClusterMemberAttrSetRequest, decode_txn};
+use etch_api::decode::Broken;
 use etch_api::internal::{InternalEntry, RequestKind};
 use etch_api::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, DeleteRangeRequest,
     LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest,
     RangeRequest, TxnRequest, alarm_request::AlarmAction, request_op::Request,
 };
-use etch_api::pb::membershippb::{
-    Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest,
-};
+use etch_api::pb::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use etch_api::{Error, KeyRange};
 use prost::{Message, Name};
 
@@ -91,7 +90,7 @@ impl Applying<'_> {
             return Err(Error::Corrupt);
         }
         let body = &entry.body;
-        let who = Who { username: entry.username(), revision: entry.auth_revision };
+        let who = Who { username: &entry.username, revision: entry.auth_revision };
         match kind {
             RequestKind::Put => self.put(who, &mut decode(body), is_awaited),
             RequestKind::Range => self.range(who, &mut decode(body), is_awaited),
@@ -269,7 +268,7 @@ impl Applying<'_> {
     }
 
     fn set_attributes(&mut self, request: ClusterMemberAttrSetRequest) -> (Reply, Effect) {
-        let Attributes { name, client_urls } = request.member_attributes.unwrap_or_default();
+        let (name, client_urls) = request.member_attributes.unwrap_or_default().to_text();
         let batch = self.batch.pending_mut();
         self.tables.members_mut().set_attributes(request.member_id, name, client_urls, batch);
         (self.reply(Bytes::new()), Effect::None)
@@ -304,7 +303,7 @@ fn strip_range(range: &mut RangeRequest) {
 }
 
 pub(crate) fn decode<M: Message + Default + Name>(body: &Bytes) -> M {
-    expect_decoded(etch_api::decode::decode(body))
+    expect_decoded(committed::decode(body))
 }
 
 /// Unwraps a committed request. Its proposer has decoded it, so an error means a corrupt log.
@@ -366,6 +365,15 @@ mod tests {
         state.apply([(1, 1, &Bytes::from_static(entry))].into_iter(), &mut Vec::new());
         let version = state.members().version().map(|version| version.to_string());
         assert_eq!(version.as_deref(), Some("3.5.0"));
+    }
+
+    /// A request to the v2 store has its value where a v3 entry has a put.
+    #[test]
+    fn a_v2_key_that_is_not_utf_8_has_no_effect() {
+        let entry = Bytes::from_static(b"\x08\x07\x12\x03PUT\x1a\x04/1/\xd4\x22\x03\x0a\x01\xff");
+        let mut done = Vec::new();
+        open(&file()).unwrap().apply([(1, 1, &entry)].into_iter(), &mut done);
+        assert!(done.iter().all(|done| done.kind.is_none()) && !done.is_empty(), "{done:?}");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! A committed entry of the log, decoded as far as is needed to order the work.
 
 use bytes::Bytes;
-use etch_api::decode::{decode, decode_txn};
+use etch_api::committed::{decode, decode_txn};
 use etch_api::internal::{InternalEntry, RequestKind, decode_entry};
 use etch_api::pb::etcdserverpb::{self as pb, request_op::Request};
 

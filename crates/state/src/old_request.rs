@@ -9,17 +9,17 @@ use etch_api::pb::membershippb::{
 use prost::Message;
 use serde::Deserialize;
 
-/// The first fields of an `etcdserverpb.Request`.
+/// The first fields of an `etcdserverpb.Request`. A client's path and value need not be UTF-8.
 #[derive(Clone, PartialEq, Message)]
 struct OldRequest {
     #[prost(uint64, tag = "1")]
     id: u64,
     #[prost(string, tag = "2")]
     method: String,
-    #[prost(string, tag = "3")]
-    path: String,
-    #[prost(string, tag = "4")]
-    value: String,
+    #[prost(bytes = "bytes", tag = "3")]
+    path: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    value: Bytes,
 }
 
 /// The JSON that a member publishes.
@@ -51,7 +51,7 @@ fn decode(data: &Bytes) -> Option<OldRequest> {
 /// Whether an entry writes a key, user or role of the v2 API.
 pub fn writes_v2_content(data: &Bytes) -> bool {
     decode(data).is_some_and(|old| {
-        matches!(&old.method[..], "PUT" | "POST") && !old.path.starts_with("/0/")
+        matches!(&old.method[..], "PUT" | "POST") && !old.path.starts_with(b"/0/")
     })
 }
 
@@ -60,7 +60,8 @@ pub fn is_old_request(data: &Bytes) -> bool {
     read(data).is_some()
 }
 
-fn published(path: &str, value: &str) -> Option<(RequestKind, Bytes)> {
+fn published(path: &[u8], value: &[u8]) -> Option<(RequestKind, Bytes)> {
+    let (path, value) = (str::from_utf8(path).ok()?, str::from_utf8(value).ok()?);
     if path == "/0/version" {
         let request = ClusterVersionSetRequest { ver: value.to_owned() };
         return Some((RequestKind::ClusterVersionSet, request.encode_to_vec().into()));

@@ -129,7 +129,7 @@ fn i11689_a_lease_ends_in_the_name_of_root() {
         let decoded = entries.filter_map(|entry| decode_entry(entry.data.as_ref()?).ok());
         ended = decoded
             .filter(|entry| entry.kind == Some(RequestKind::LeaseRevoke))
-            .map(|entry| (entry.username().to_owned(), entry.auth_revision))
+            .map(|entry| (String::from_utf8(entry.username.to_vec()).unwrap(), entry.auth_revision))
             .next();
         world.sync();
     }

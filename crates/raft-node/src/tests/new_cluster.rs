@@ -209,7 +209,7 @@ fn a_root_in_the_snapshot_gets_the_new_password_and_keeps_its_roles() {
     let users = lead(disk, &small()).node.state().auth().view();
     let root = users.user(ROOT).expect("it exists");
     assert_eq!((root.password_hash(), root.has_no_password()), (&b"new"[..], false));
-    assert_eq!(root.roles(), [ROOT, "writer"]);
+    assert_eq!(root.role_names(), [ROOT, "writer"]);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etch_api::KeyRange;
+use etch_api::committed::shown;
 use etch_api::pb::authpb::Permission;
 use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
@@ -313,18 +314,19 @@ fn users(view: &View, claim: &Claim) -> Users {
     let sees_all = view.check_admin(who).is_ok();
     let users = view.user_names().filter(|name| sees_all || *name == who.username);
     let users = users.filter_map(|name| {
-        let user = view.user(name)?;
+        let user = view.user_by_bytes(name)?;
         let has_password = !user.has_no_password();
-        Some(User { name: name.to_owned(), roles: user.roles().to_vec(), has_password })
+        Some(User { name: shown(name), roles: user.role_names(), has_password })
     });
-    let has = |role: &str| view.user(who.username).is_some_and(|user| user.has_role(role));
+    let has =
+        |role: &[u8]| view.user_by_bytes(who.username).is_some_and(|user| user.has_role(role));
     let roles = view.role_names().filter(|name| sees_all || has(name));
-    let roles = roles.map(|name| Role { name: name.to_owned(), permissions: grants(view, name) });
+    let roles = roles.map(|name| Role { name: shown(name), permissions: grants(view, name) });
     Users { users: users.collect(), roles: roles.collect() }
 }
 
-fn grants(view: &View, role: &str) -> Vec<Grant> {
-    if role == ROOT {
+fn grants(view: &View, role: &[u8]) -> Vec<Grant> {
+    if role == ROOT.as_bytes() {
         let key = STANDARD.encode("\0");
         let range_end = STANDARD.encode("\0");
         return vec![Grant { read: true, write: true, key, range_end }];

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::Error;
+use etch_api::committed::{self, shown};
 use etch_api::internal::RequestKind;
 use etch_api::pb::authpb::{Permission, permission::Type};
 use etch_api::pb::etcdserverpb as pb;
@@ -54,12 +55,12 @@ impl Applying<'_> {
             RequestKind::AuthRoleGet => role_get(&self.auth, who, &decode(body))?,
             RequestKind::AuthUserList => {
                 self.auth.check_admin(who)?;
-                let users = self.auth.user_names().map(str::to_owned).collect();
+                let users = self.auth.user_names().map(shown).collect();
                 pb::AuthUserListResponse { header: None, users }.encode_to_vec()
             }
             RequestKind::AuthRoleList => {
                 self.auth.check_admin(who)?;
-                let roles = self.auth.role_names().map(str::to_owned).collect();
+                let roles = self.auth.role_names().map(shown).collect();
                 pb::AuthRoleListResponse { header: None, roles }.encode_to_vec()
             }
             other => unreachable!("{other:?} is no entry of the auth service"),
@@ -83,13 +84,13 @@ impl Applying<'_> {
             RequestKind::AuthDisable => editor.disable(),
             RequestKind::AuthUserAdd => editor.add_user(&decode(body)),
             RequestKind::AuthUserDelete => {
-                let request: pb::AuthUserDeleteRequest = decode(body);
+                let request: committed::AuthUserDeleteRequest = decode(body);
                 let changed = editor.delete_user(&request);
                 ended_user = Some(request.name);
                 changed
             }
             RequestKind::AuthUserChangePassword => {
-                let request: pb::AuthUserChangePasswordRequest = decode(body);
+                let request: committed::AuthUserChangePasswordRequest = decode(body);
                 let changed = editor.change_password(&request);
                 ended_user = Some(request.name);
                 changed
@@ -110,7 +111,7 @@ impl Applying<'_> {
         &mut self,
         changed: Changed,
         view: View,
-        ended_user: Option<&str>,
+        ended_user: Option<&[u8]>,
     ) -> Result<(), Error> {
         if !changed? {
             return Ok(());
@@ -120,7 +121,7 @@ impl Applying<'_> {
         // Old tokens are invalidated before the new view is published.
         auth.tokens.switch(self.auth.is_enabled());
         if let Some(user) = ended_user {
-            auth.tokens.drop_users(|name| name == user);
+            auth.tokens.drop_users(|name| name.as_bytes() == user);
         }
         auth.publish(Arc::clone(&self.auth));
         Ok(())
@@ -137,41 +138,52 @@ impl Applying<'_> {
     /// empty token prefix means that the cluster uses signed tokens, which are not stored.
     fn authenticate(
         &self,
-        request: &pb::InternalAuthenticateRequest,
+        request: &committed::InternalAuthenticateRequest,
         index: u64,
     ) -> Result<Vec<u8>, Error> {
         if !self.auth.is_enabled() {
             return Err(Error::AuthNotEnabled);
         }
-        let user = self.auth.user(&request.name).ok_or(Error::AuthFailed)?;
+        let user = self.auth.user_by_bytes(&request.name).ok_or(Error::AuthFailed)?;
         if user.has_no_password() {
             return Err(Error::AuthFailed);
         }
-        let token = match &*request.simple_token {
-            "" => String::new(),
-            prefix => self.tables.auth.tokens.assign(prefix, index, &request.name),
+        let token = match (&*request.simple_token, str::from_utf8(&request.name)) {
+            // A user whose name is not UTF-8 gets no token here: etcd 3.7 would exit on an entry
+            // that this member proposes for that user.
+            ("", _) | (_, Err(_)) => String::new(),
+            (prefix, Ok(name)) => self.tables.auth.tokens.assign(prefix, index, name),
         };
         Ok(pb::AuthenticateResponse { header: None, token }.encode_to_vec())
     }
 }
 
 /// Returns a user's roles. Only an administrator or the user itself may ask.
-fn user_get(view: &View, who: Who<'_>, request: &pb::AuthUserGetRequest) -> Result<Vec<u8>, Error> {
+fn user_get(
+    view: &View,
+    who: Who<'_>,
+    request: &committed::AuthUserGetRequest,
+) -> Result<Vec<u8>, Error> {
     view.check_admin(who)
         .or_else(|e| if request.name == who.username { Ok(()) } else { Err(e) })?;
-    let user = view.user(&request.name).ok_or(Error::UserNotFound)?;
-    let roles = user.roles().to_vec();
+    let user = view.user_by_bytes(&request.name).ok_or(Error::UserNotFound)?;
+    let roles = user.role_names();
     Ok(pb::AuthUserGetResponse { header: None, roles }.encode_to_vec())
 }
 
 /// Returns a role's permissions. Only an administrator or a user with that role may ask.
-fn role_get(view: &View, who: Who<'_>, request: &pb::AuthRoleGetRequest) -> Result<Vec<u8>, Error> {
+fn role_get(
+    view: &View,
+    who: Who<'_>,
+    request: &committed::AuthRoleGetRequest,
+) -> Result<Vec<u8>, Error> {
     view.check_admin(who).or_else(|e| {
-        let has_it = view.user(who.username).is_some_and(|user| user.has_role(&request.role));
+        let has_it =
+            view.user_by_bytes(who.username).is_some_and(|user| user.has_role(&request.role));
         if has_it { Ok(()) } else { Err(e) }
     })?;
     let role = view.roles.get(&*request.role).ok_or(Error::RoleNotFound)?;
-    let perm = if request.role == ROOT {
+    let perm = if request.role == ROOT.as_bytes() {
         let range_end = Bytes::from_static(b"\0");
         vec![Permission { perm_type: Type::Readwrite.into(), key: Bytes::new(), range_end }]
     } else {

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use bcrypt::Version;
 use bytes::Bytes;
 use etch_api::Error;
-use etch_api::pb::authpb::{Permission, Role, User, UserAddOptions};
-use etch_api::pb::etcdserverpb as pb;
+use etch_api::committed::{self, User};
+use etch_api::pb::authpb::{Permission, Role, UserAddOptions};
 use etch_disk::backend::{Batch, Bucket, Snapshot};
 use sha2::{Digest as _, Sha256};
 
@@ -61,8 +61,8 @@ impl Editor<'_> {
         self.view.count_change(self.batch);
     }
 
-    fn row(&self, user: &str) -> Result<User, Error> {
-        self.view.user(user).map(|user| user.row.clone()).ok_or(Error::UserNotFound)
+    fn row(&self, user: &[u8]) -> Result<User, Error> {
+        self.view.user_by_bytes(user).map(|user| user.row.clone()).ok_or(Error::UserNotFound)
     }
 
     fn set_user(&mut self, row: User) -> Changed {
@@ -72,40 +72,43 @@ impl Editor<'_> {
     }
 
     /// Adds a user.
-    pub fn add_user(&mut self, request: &pb::AuthUserAddRequest) -> Changed {
+    pub fn add_user(&mut self, request: &committed::AuthUserAddRequest) -> Changed {
         if request.name.is_empty() {
             return Err(Error::UserEmpty);
         }
         check_name_length(&request.name)?;
-        if self.view.user(&request.name).is_some() {
+        if self.view.user_by_bytes(&request.name).is_some() {
             return Err(Error::UserAlreadyExist);
         }
         let options = request.options.unwrap_or(UserAddOptions { no_password: false });
         let password = match options.no_password {
-            true => Bytes::new(),
+            true => Vec::new(),
             false => self.password_hash(&request.password, &request.hashed_password)?,
         };
-        let name = Bytes::copy_from_slice(request.name.as_bytes());
+        let name = request.name.clone();
         self.set_user(User { name, password, roles: Vec::new(), options: Some(options) })
     }
 
     /// Deletes a user.
-    pub fn delete_user(&mut self, request: &pb::AuthUserDeleteRequest) -> Changed {
-        if self.view.enabled && request.name == ROOT {
+    pub fn delete_user(&mut self, request: &committed::AuthUserDeleteRequest) -> Changed {
+        if self.view.enabled && request.name == ROOT.as_bytes() {
             return Err(Error::InvalidAuthMgmt);
         }
-        self.view.user(&request.name).ok_or(Error::UserNotFound)?;
+        self.view.user_by_bytes(&request.name).ok_or(Error::UserNotFound)?;
         self.view.delete_user(&request.name, self.batch);
         self.count();
         Ok(true)
     }
 
     /// Changes a user's password.
-    pub fn change_password(&mut self, request: &pb::AuthUserChangePasswordRequest) -> Changed {
+    pub fn change_password(
+        &mut self,
+        request: &committed::AuthUserChangePasswordRequest,
+    ) -> Changed {
         let mut row = self.row(&request.name)?;
         let has_none = row.options.is_some_and(|options| options.no_password);
         row.password = match has_none {
-            true => Bytes::new(),
+            true => Vec::new(),
             false => self.password_hash(&request.password, &request.hashed_password)?,
         };
         self.set_user(row)
@@ -113,11 +116,11 @@ impl Editor<'_> {
 
     /// Returns the hash that an entry gives to a user. Up to etcd 3.4, entries have the plain
     /// password instead. Its salt comes from the entry, so that all members store the same hash.
-    fn password_hash(&self, plain: &str, hashed: &str) -> Result<Bytes, Error> {
+    fn password_hash(&self, plain: &[u8], hashed: &[u8]) -> Result<Vec<u8>, Error> {
         /// The default of `--bcrypt-cost`. Apply must not depend on a member's flags.
         const COST: u32 = 10;
         if plain.is_empty() || !hashed.is_empty() {
-            return STANDARD.decode(hashed).map(Bytes::from).map_err(|_| Error::AuthFailed);
+            return STANDARD.decode(hashed).map_err(|_| Error::AuthFailed);
         }
         let seed =
             Sha256::digest([self.request_id, self.view.revision].map(u64::to_be_bytes).concat());
@@ -127,9 +130,9 @@ impl Editor<'_> {
     }
 
     /// Grants a role to a user. The role `root` need not exist.
-    pub fn grant_role(&mut self, request: &pb::AuthUserGrantRoleRequest) -> Changed {
+    pub fn grant_role(&mut self, request: &committed::AuthUserGrantRoleRequest) -> Changed {
         let mut row = self.row(&request.user)?;
-        if request.role != ROOT && !self.view.roles.contains_key(&*request.role) {
+        if request.role != ROOT.as_bytes() && !self.view.roles.contains_key(&*request.role) {
             return Err(Error::RoleNotFound);
         }
         match row.roles.binary_search(&request.role) {
@@ -142,8 +145,8 @@ impl Editor<'_> {
     }
 
     /// Revokes a role from a user.
-    pub fn revoke_role(&mut self, request: &pb::AuthUserRevokeRoleRequest) -> Changed {
-        if self.view.enabled && request.name == ROOT && request.role == ROOT {
+    pub fn revoke_role(&mut self, request: &committed::AuthUserRevokeRoleRequest) -> Changed {
+        if self.view.enabled && request.name == ROOT.as_bytes() && request.role == ROOT.as_bytes() {
             return Err(Error::InvalidAuthMgmt);
         }
         let mut row = self.row(&request.name)?;
@@ -154,7 +157,7 @@ impl Editor<'_> {
     }
 
     /// Creates a role without permissions.
-    pub fn add_role(&mut self, request: &pb::AuthRoleAddRequest) -> Changed {
+    pub fn add_role(&mut self, request: &committed::AuthRoleAddRequest) -> Changed {
         if request.name.is_empty() {
             return Err(Error::RoleEmpty);
         }
@@ -162,13 +165,13 @@ impl Editor<'_> {
         if self.view.roles.contains_key(&*request.name) {
             return Err(Error::RoleAlreadyExist);
         }
-        let name = Bytes::copy_from_slice(request.name.as_bytes());
+        let name = Bytes::copy_from_slice(&request.name);
         self.set_role(Role { name, key_permission: Vec::new() })
     }
 
     /// Deletes a role, and takes it from all users.
-    pub fn delete_role(&mut self, request: &pb::AuthRoleDeleteRequest) -> Changed {
-        if self.view.enabled && request.role == ROOT {
+    pub fn delete_role(&mut self, request: &committed::AuthRoleDeleteRequest) -> Changed {
+        if self.view.enabled && request.role == ROOT.as_bytes() {
             return Err(Error::InvalidAuthMgmt);
         }
         self.view.roles.get(&*request.role).ok_or(Error::RoleNotFound)?;
@@ -179,7 +182,10 @@ impl Editor<'_> {
 
     /// Grants a permission to a role. It does not always replace an existing permission on the same
     /// range: see [`View::plan_grant`].
-    pub fn grant_permission(&mut self, request: &pb::AuthRoleGrantPermissionRequest) -> Changed {
+    pub fn grant_permission(
+        &mut self,
+        request: &committed::AuthRoleGrantPermissionRequest,
+    ) -> Changed {
         let wanted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
         if !is_grantable(&wanted.key, &wanted.range_end) {
             return Err(Error::InvalidAuthMgmt);
@@ -200,7 +206,10 @@ impl Editor<'_> {
     }
 
     /// Revokes a role's permission on a range.
-    pub fn revoke_permission(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Changed {
+    pub fn revoke_permission(
+        &mut self,
+        request: &committed::AuthRoleRevokePermissionRequest,
+    ) -> Changed {
         let mut row = self.role(&request.role)?;
         let before = row.key_permission.len();
         let is_it = |p: &Permission| p.key == request.key && p.range_end == request.range_end;
@@ -211,7 +220,7 @@ impl Editor<'_> {
         self.set_role(row)
     }
 
-    fn role(&self, name: &str) -> Result<Role, Error> {
+    fn role(&self, name: &[u8]) -> Result<Role, Error> {
         self.view.roles.get(name).cloned().ok_or(Error::RoleNotFound)
     }
 
@@ -228,22 +237,24 @@ pub fn enable_root(snapshot: &Snapshot, hash: &[u8], batch: &mut Batch) -> io::R
     let mut editor = Editor { view: View::load(snapshot)?, batch, request_id: 0 };
     editor.view.begin(editor.batch);
     let name = Bytes::from_static(ROOT.as_bytes());
-    let roles = editor.row(ROOT).map(|row| row.roles).unwrap_or_default();
+    let roles = editor.row(&name).map(|row| row.roles).unwrap_or_default();
     let options = Some(UserAddOptions { no_password: false });
-    let user = User { name: name.clone(), password: Bytes::copy_from_slice(hash), roles, options };
+    let user = User { name: name.to_vec(), password: hash.to_vec(), roles, options };
     let change = || {
         editor.set_user(user)?;
-        if editor.role(ROOT).is_err() {
+        if editor.role(&name).is_err() {
             editor.set_role(Role { name, key_permission: Vec::new() })?;
         }
-        editor
-            .grant_role(&pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() })?;
+        editor.grant_role(&committed::AuthUserGrantRoleRequest {
+            user: ROOT.into(),
+            role: ROOT.into(),
+        })?;
         editor.enable()
     };
     change().map(drop).map_err(|error| io::Error::other(error.to_string()))
 }
 
-fn lose(roles: &mut Vec<String>, role: &str) -> bool {
+fn lose(roles: &mut Vec<Vec<u8>>, role: &[u8]) -> bool {
     let before = roles.len();
     roles.retain(|r| r != role);
     roles.len() != before
@@ -254,6 +265,6 @@ const NAME_MAX: usize = 32_768;
 
 /// Rejects a user or role name that is too long. Called in apply, and also before proposing,
 /// because an etcd member would exit on such an entry.
-pub fn check_name_length(name: &str) -> Result<(), Error> {
-    if name.len() > NAME_MAX { Err(Error::InvalidAuthMgmt) } else { Ok(()) }
+pub fn check_name_length(name: impl AsRef<[u8]>) -> Result<(), Error> {
+    if name.as_ref().len() > NAME_MAX { Err(Error::InvalidAuthMgmt) } else { Ok(()) }
 }

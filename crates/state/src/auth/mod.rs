@@ -5,6 +5,8 @@
 //! later one. So a reader that finds the same revision before and after its read has read under one set of
 //! permissions.
 //!
+//! Names are bytes, because etcd 3.5 and 3.6 store any name: see [`etch_api::committed`].
+//!
 //! Not here: password hashes, signed tokens, the metadata of calls (`server`).
 
 mod apply;
@@ -39,8 +41,8 @@ pub const ROOT: &str = "root";
 /// The caller's identity, for permission checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Who<'a> {
-    /// The user; empty for an anonymous caller.
-    pub username: &'a str,
+    /// The user; empty for an anonymous caller. In an entry of etcd 3.5 or 3.6, the name need not be UTF-8.
+    pub username: &'a [u8],
     /// The auth revision when the user was identified; 0 for an anonymous caller.
     pub revision: u64,
 }
@@ -57,7 +59,7 @@ pub struct AuthInfo {
 impl AuthInfo {
     /// Borrows this identity for a permission check.
     pub fn who(&self) -> Who<'_> {
-        Who { username: &self.username, revision: self.revision }
+        Who { username: self.username.as_bytes(), revision: self.revision }
     }
 }
 

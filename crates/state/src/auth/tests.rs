@@ -2,6 +2,7 @@
 //! the same result.
 
 mod growth;
+mod names;
 
 use std::cell::Cell;
 use std::path::Path;
@@ -350,7 +351,7 @@ fn ghsa_xg4h_a_watch_from_a_key_needs_all_that_follow() {
     world.user_with("ann", &[(Type::Read, "a", "")]);
     world.user_with("bob", &[(Type::Read, "a", "\0")]);
     let view = world.state.auth().view();
-    let who = |username| Who { username, revision: view.revision() };
+    let who = |name: &'static str| Who { username: name.as_bytes(), revision: view.revision() };
     assert!(view.check_watch(who("ann"), b"a", b"").is_ok());
     assert!(denied(&view.check_watch(who("ann"), b"a", b"\0")));
     assert!(denied(&view.check_watch(who("ann"), b"", b"\0")));
@@ -387,7 +388,7 @@ fn i14355_permissions_are_there_after_a_restart() {
     world.restart();
     assert_eq!(world.state.index(), index);
     let view = world.state.auth().view();
-    let who = Who { username: "ann", revision: view.revision() };
+    let who = Who { username: b"ann", revision: view.revision() };
     assert!(view.check_read(who, b"a", b"b").is_ok());
     assert!(denied(&view.check_read(who, b"b", b"")));
 }
@@ -404,8 +405,8 @@ fn i15814_the_keys_of_a_lease_are_seen_by_those_who_may_read_them() {
         let leased = pb::PutRequest { lease: 7, ..put(key) };
         world.by("root", K::Put, &leased).unwrap();
         let view = world.state.auth().view();
-        let sees = |username| {
-            let who = Who { username, revision: view.revision() };
+        let sees = |username: &str| {
+            let who = Who { username: username.as_bytes(), revision: view.revision() };
             view.check_lease_reads(who, world.state.lessor(), 7)
         };
         assert_eq!((sees("ann").is_ok(), denied(&sees("bob"))), (ann, true), "with {key}");
@@ -424,7 +425,7 @@ fn i14571_permissions_are_those_of_the_snapshot() {
     follower.state.auth().replace(View::load(&world.backend.snapshot()).unwrap());
     let there = world.state.auth().view();
     let here = follower.state.auth().view();
-    let who = Who { username: "ann", revision: here.revision() };
+    let who = Who { username: b"ann", revision: here.revision() };
     assert!(here.check_read(who, b"a", b"b").is_ok());
     assert!(denied(&here.check_read(who, b"x", b"y")));
     assert_eq!(format!("{there:?}"), format!("{here:?}"));

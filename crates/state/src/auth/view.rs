@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::Error;
+use etch_api::committed::{self, shown};
 use etch_api::pb::authpb;
 use etch_api::pb::authpb::permission::Type;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
@@ -45,7 +46,7 @@ pub(super) struct Permissions {
 /// A user and what it may do.
 #[derive(Clone)]
 pub struct User {
-    pub(super) row: authpb::User,
+    pub(super) row: committed::User,
     /// Users with equal roles may share their permissions.
     pub(super) granted: Arc<Permissions>,
     since: Since,
@@ -69,8 +70,8 @@ impl Since {
 impl fmt::Debug for User {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("User")
-            .field("name", &self.row.name)
-            .field("roles", &self.row.roles)
+            .field("name", &shown(&self.row.name))
+            .field("roles", &self.role_names())
             .finish()
     }
 }
@@ -98,13 +99,18 @@ impl User {
     }
 
     /// The user's roles, sorted by name.
-    pub fn roles(&self) -> &[String] {
+    pub fn roles(&self) -> &[Vec<u8>] {
         &self.row.roles
     }
 
+    /// The user's roles as text, for a response.
+    pub fn role_names(&self) -> Vec<String> {
+        self.row.roles.iter().map(|role| shown(role)).collect()
+    }
+
     /// Whether the user has this role.
-    pub fn has_role(&self, role: &str) -> bool {
-        self.row.roles.iter().any(|r| r == role)
+    pub fn has_role(&self, role: impl AsRef<[u8]>) -> bool {
+        self.row.roles.iter().any(|r| r == role.as_ref())
     }
 }
 
@@ -118,12 +124,12 @@ pub struct View {
     /// Only `replace_role` may change the rows.
     pub(super) roles: ByName<authpb::Role>,
     /// The names of each role's users. A user can have the role `root` without an entry in `roles`.
-    users_by_role: ByName<RedBlackTreeSetSync<Arc<str>>>,
+    users_by_role: ByName<RedBlackTreeSetSync<Arc<[u8]>>>,
     /// The sum of the row hashes of `users` and `roles`.
     rows_hash: u64,
 }
 
-type ByName<T> = RedBlackTreeMapSync<Arc<str>, T>;
+type ByName<T> = RedBlackTreeMapSync<Arc<[u8]>, T>;
 
 /// Omits the shape of the trees, which depends on the order of the changes.
 impl fmt::Debug for View {
@@ -135,10 +141,6 @@ impl fmt::Debug for View {
             .field("roles", &Vec::from_iter(&self.roles))
             .finish_non_exhaustive()
     }
-}
-
-fn name<'k>(key: &'k [u8], what: &str) -> io::Result<&'k str> {
-    std::str::from_utf8(key).map_err(|_| damaged(format!("a {what}'s name is no text")))
 }
 
 /// Whether authentication is enabled in a database file.
@@ -165,16 +167,16 @@ impl View {
         while let Some((key, value)) = rows.next()? {
             let row =
                 authpb::Role::decode(value).map_err(|e| damaged(format!("a role's row: {e}")))?;
-            view.replace_role(name(key, "role")?, Some(row));
+            view.replace_role(key, Some(row));
         }
         let mut rows = snapshot.cursor(Bucket::AuthUsers)?;
         let mut by_roles = BTreeMap::new();
         while let Some((key, value)) = rows.next()? {
-            let row =
-                authpb::User::decode(value).map_err(|e| damaged(format!("a user's row: {e}")))?;
+            let row = committed::decode::<committed::User>(&Bytes::copy_from_slice(value))
+                .map_err(|e| damaged(format!("a user's row: {e}")))?;
             let granted = granted_once(&row.roles, &view.roles, &mut by_roles);
             let user = User { row, granted, since: Since::new(view.revision) };
-            view.replace_user(name(key, "user")?, Some(user));
+            view.replace_user(key, Some(user));
         }
         Ok(view)
     }
@@ -198,13 +200,13 @@ impl View {
             Vec::from_iter(self.revision_hash().map(|hash| (RowName::AuthRevision, hash)));
         for (name, user) in &self.users {
             let [exists, roles] = user_hashes(name, user);
-            rows.push((RowName::User(name.to_string()), exists));
-            rows.push((RowName::RolesOf(name.to_string()), roles));
+            rows.push((RowName::User(shown(name)), exists));
+            rows.push((RowName::RolesOf(shown(name)), roles));
         }
         for (name, role) in &self.roles {
             let [exists, permissions] = role_hashes(name, role);
-            rows.push((RowName::Role(name.to_string()), exists));
-            rows.push((RowName::PermissionsOf(name.to_string()), permissions));
+            rows.push((RowName::Role(shown(name)), exists));
+            rows.push((RowName::PermissionsOf(shown(name)), permissions));
         }
         rows
     }
@@ -225,7 +227,8 @@ impl View {
     /// An injected bug for mutation tests: keeps the old permissions instead of those in the file.
     pub(super) fn keep_permissions(&mut self, before: &View) {
         for (name, user) in &self.users.clone() {
-            let granted = before.user(name).map(|old| Arc::clone(&old.granted)).unwrap_or_default();
+            let granted =
+                before.user_by_bytes(name).map(|old| Arc::clone(&old.granted)).unwrap_or_default();
             self.replace_user(name, Some(User { granted, ..user.clone() }));
         }
     }
@@ -247,8 +250,8 @@ impl View {
     }
 
     /// Adds, replaces or removes a user in memory, and updates the digest and the users of each role.
-    fn replace_user(&mut self, name: &str, new: Option<User>) {
-        let name = Arc::<str>::from(name);
+    fn replace_user(&mut self, name: &[u8], new: Option<User>) {
+        let name = Arc::<[u8]>::from(name);
         let versions = [self.users.get(&name), new.as_ref()];
         let [old_hash, new_hash] =
             versions.map(|user| user.map_or(0, |user| sum(user_hashes(&name, user))));
@@ -256,14 +259,14 @@ impl View {
         let [old_roles, new_roles] =
             versions.map(|user| user.into_iter().flat_map(User::roles).collect::<BTreeSet<_>>());
         for role in old_roles.symmetric_difference(&new_roles) {
-            let users = self.users_by_role.get(role.as_str()).cloned().unwrap_or_default();
+            let users = self.users_by_role.get(role.as_slice()).cloned().unwrap_or_default();
             let users = match new_roles.contains(role) {
                 true => users.insert(Arc::clone(&name)),
                 false => users.remove(&name),
             };
             replace(
                 &mut self.users_by_role,
-                role.as_str().into(),
+                role.as_slice().into(),
                 (!users.is_empty()).then_some(users),
             );
         }
@@ -271,7 +274,7 @@ impl View {
     }
 
     /// Adds, replaces or removes a role in memory, and updates the digest.
-    fn replace_role(&mut self, name: &str, new: Option<authpb::Role>) {
+    fn replace_role(&mut self, name: &[u8], new: Option<authpb::Role>) {
         let [old_hash, new_hash] = [self.roles.get(name), new.as_ref()]
             .map(|role| role.map_or(0, |role| sum(role_hashes(name, role))));
         self.rows_hash = self.rows_hash.wrapping_sub(old_hash).wrapping_add(new_hash);
@@ -279,12 +282,12 @@ impl View {
     }
 
     /// Stores a user and computes its permissions. The caller increments the revision afterwards.
-    pub(super) fn set_user(&mut self, row: authpb::User, batch: &mut Batch) {
-        let name = String::from_utf8_lossy(&row.name).into_owned();
+    pub(super) fn set_user(&mut self, row: committed::User, batch: &mut Batch) {
+        let name = row.name.clone();
         let value = Bytes::from(row.encode_to_vec());
-        batch.put(Bucket::AuthUsers, row.name.clone(), value);
+        batch.put(Bucket::AuthUsers, &name[..], value);
         let granted = granted(&row.roles, &self.roles);
-        let since = match self.user(&name) {
+        let since = match self.user_by_bytes(&name) {
             Some(old) if old.row.password == row.password => old.since,
             Some(old) => Since { password: self.revision + 1, ..old.since },
             None => Since::new(self.revision + 1),
@@ -293,28 +296,29 @@ impl View {
     }
 
     /// Deletes a user.
-    pub(super) fn delete_user(&mut self, name: &str, batch: &mut Batch) {
-        batch.delete(Bucket::AuthUsers, name.as_bytes());
+    pub(super) fn delete_user(&mut self, name: &[u8], batch: &mut Batch) {
+        batch.delete(Bucket::AuthUsers, name);
         self.replace_user(name, None);
     }
 
     /// Stores a role, and updates the permissions of all its users.
     pub(super) fn set_role(&mut self, row: authpb::Role, batch: &mut Batch) {
-        let role = String::from_utf8_lossy(&row.name).into_owned();
+        let role = row.name.clone();
         batch.put(Bucket::AuthRoles, row.name.clone(), Bytes::from(row.encode_to_vec()));
         self.replace_role(&role, Some(row));
         let mut by_roles = BTreeMap::new();
-        for name in self.users_by_role.get(role.as_str()).into_iter().flatten() {
+        for name in self.users_by_role.get(&*role).into_iter().flatten() {
             let user = self.users.get_mut(name).expect("the users of a role exist");
             user.granted = granted_once(&user.row.roles, &self.roles, &mut by_roles);
         }
     }
 
     /// Deletes a role, and takes the role from all its users.
-    pub(super) fn delete_role(&mut self, role: &str, batch: &mut Batch) {
-        batch.delete(Bucket::AuthRoles, role.as_bytes());
+    pub(super) fn delete_role(&mut self, role: &[u8], batch: &mut Batch) {
+        batch.delete(Bucket::AuthRoles, role);
         self.replace_role(role, None);
-        let rows: Vec<_> = self.users_with(role).map(|name| self.users[name].row.clone()).collect();
+        let names = self.users_by_role.get(role).into_iter().flatten();
+        let rows: Vec<_> = names.map(|name| self.users[name].row.clone()).collect();
         for mut row in rows {
             row.roles.retain(|other| other != role);
             self.set_user(row, batch);
@@ -333,27 +337,34 @@ impl View {
 
     /// Looks up a user by name.
     pub fn user(&self, name: &str) -> Option<&User> {
+        self.user_by_bytes(name.as_bytes())
+    }
+
+    /// Looks up a user by a name that need not be UTF-8.
+    pub fn user_by_bytes(&self, name: &[u8]) -> Option<&User> {
         self.users.get(name)
     }
 
     /// All users' names, in order.
-    pub fn user_names(&self) -> impl Iterator<Item = &str> {
+    pub fn user_names(&self) -> impl Iterator<Item = &[u8]> {
         self.users.keys().map(|name| &**name)
     }
 
-    /// The names of the users that have this role, in order.
+    /// The names of the users that have this role, in order. A name that is not UTF-8 is left out, because that user
+    /// cannot log in.
     pub fn users_with(&self, role: &str) -> impl Iterator<Item = &str> {
-        self.users_by_role.get(role).into_iter().flatten().map(|name| &**name)
+        let names = self.users_by_role.get(role.as_bytes()).into_iter().flatten();
+        names.filter_map(|name| str::from_utf8(name).ok())
     }
 
     /// All roles' names, in order.
-    pub fn role_names(&self) -> impl Iterator<Item = &str> {
+    pub fn role_names(&self) -> impl Iterator<Item = &[u8]> {
         self.roles.keys().map(|name| &**name)
     }
 
     /// What a role allows; nothing if there is no such role.
-    pub fn permissions(&self, role: &str) -> &[authpb::Permission] {
-        self.roles.get(role).map_or(&[], |role| &role.key_permission)
+    pub fn permissions(&self, role: impl AsRef<[u8]>) -> &[authpb::Permission] {
+        self.roles.get(role.as_ref()).map_or(&[], |role| &role.key_permission)
     }
 
     /// Fails unless the caller has the role `root`, or authentication is disabled.
@@ -364,7 +375,7 @@ impl View {
         if who.username.is_empty() {
             return Err(Error::UserEmpty);
         }
-        let user = self.user(who.username).ok_or(Error::UserNotFound)?;
+        let user = self.user_by_bytes(who.username).ok_or(Error::UserNotFound)?;
         if user.has_role(ROOT) { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
@@ -385,7 +396,7 @@ impl View {
         if who.revision < self.revision {
             return Err(Error::AuthOldRevision);
         }
-        let user = self.user(who.username).ok_or(Error::PermissionDenied)?;
+        let user = self.user_by_bytes(who.username).ok_or(Error::PermissionDenied)?;
         let granted = match access {
             Access::Read => &user.granted.read,
             Access::Write => &user.granted.write,
@@ -398,7 +409,7 @@ impl View {
 }
 
 /// Sets the value of a name, or removes the name if `value` is `None`.
-fn replace<T>(map: &mut ByName<T>, name: Arc<str>, value: Option<T>) {
+fn replace<T>(map: &mut ByName<T>, name: Arc<[u8]>, value: Option<T>) {
     if let Some(value) = value {
         map.insert_mut(name, value);
     } else {
@@ -411,32 +422,31 @@ fn sum(hashes: impl IntoIterator<Item = u64>) -> u64 {
 }
 
 /// The hashes of the rows [`RowName::User`] and [`RowName::RolesOf`].
-fn user_hashes(name: &str, user: &User) -> [u64; 2] {
-    let exists = hash_row(&[b"user", name.as_bytes()], &[user.has_no_password().into()]);
-    let grant = |role: &String| hash_row(&[b"grant", name.as_bytes(), role.as_bytes()], &[]);
+fn user_hashes(name: &[u8], user: &User) -> [u64; 2] {
+    let exists = hash_row(&[b"user", name], &[user.has_no_password().into()]);
+    let grant = |role: &Vec<u8>| hash_row(&[b"grant", name, role], &[]);
     let grants: BTreeSet<_> = user.roles().iter().map(grant).collect();
     [exists, sum(grants)]
 }
 
 /// The hashes of the rows [`RowName::Role`] and [`RowName::PermissionsOf`].
-fn role_hashes(name: &str, role: &authpb::Role) -> [u64; 2] {
-    let permission = |p: &authpb::Permission| {
-        hash_row(&[name.as_bytes(), &p.key, &p.range_end], &[p.perm_type as u64])
-    };
+fn role_hashes(name: &[u8], role: &authpb::Role) -> [u64; 2] {
+    let permission =
+        |p: &authpb::Permission| hash_row(&[name, &p.key, &p.range_end], &[p.perm_type as u64]);
     let permissions: BTreeSet<_> = role.key_permission.iter().map(permission).collect();
-    [hash_row(&[b"role", name.as_bytes()], &[]), sum(permissions)]
+    [hash_row(&[b"role", name], &[]), sum(permissions)]
 }
 
 /// Like [`granted`], for many users in turn: equal lists of roles get the same permissions from `by_roles`.
 fn granted_once(
-    names: &[String],
+    names: &[Vec<u8>],
     roles: &ByName<authpb::Role>,
-    by_roles: &mut BTreeMap<Vec<String>, Arc<Permissions>>,
+    by_roles: &mut BTreeMap<Vec<Vec<u8>>, Arc<Permissions>>,
 ) -> Arc<Permissions> {
     Arc::clone(by_roles.entry(names.to_vec()).or_insert_with(|| granted(names, roles)))
 }
 
-fn granted(names: &[String], roles: &ByName<authpb::Role>) -> Arc<Permissions> {
+fn granted(names: &[Vec<u8>], roles: &ByName<authpb::Role>) -> Arc<Permissions> {
     let permissions: Vec<&authpb::Permission> = names
         .iter()
         .filter_map(|name| roles.get(&**name))

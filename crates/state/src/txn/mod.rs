@@ -43,7 +43,8 @@ use response::Response;
 /// have written to the log.
 ///
 /// Go allows 10,000 nested messages, so up to 5,000 nested transactions if `--max-txn-ops` permits. Decoding does not
-/// recurse (`etch_api::decode`), but checking, running and dropping do, and need 4 MiB. Unused stack costs no memory.
+/// recurse (`etch_api::decode`), but checking, running and dropping do, and need 4 MiB. etcd 3.5 and 3.6 have only the
+/// limit of that flag, so the rest is for their entries. Unused stack costs no memory.
 pub const STACK: usize = 32 << 20;
 
 /// A response without its header, which the server prepends: protobuf fields can be concatenated.

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use etch_api::committed::{self, ClusterMemberAttrSetRequest};
 use etch_api::internal::{RequestKind, decode_entry};
-use etch_api::pb::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest};
+use etch_api::pb::membershippb::ClusterVersionSetRequest;
 use etch_api::pb::raftpb::{ConfChange, ConfState, Entry, EntryType, Snapshot};
 use etch_api::pb::walpb;
 use etch_disk::fs::Disk;
@@ -195,10 +196,11 @@ impl LogSummary {
         let entry = decode_entry(data).unwrap_or_default();
         match entry.kind {
             Some(RequestKind::ClusterMemberAttrSet) => {
-                if let Ok(request) = ClusterMemberAttrSetRequest::decode(entry.body)
+                if let Ok(request) = committed::decode::<ClusterMemberAttrSetRequest>(&entry.body)
                     && let Some(set) = request.member_attributes
                 {
-                    let attributes = Attributes { name: set.name, client_urls: set.client_urls };
+                    let (name, client_urls) = set.to_text();
+                    let attributes = Attributes { name, client_urls };
                     self.published.push((self.count, request.member_id, attributes));
                 }
             }

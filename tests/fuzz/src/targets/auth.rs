@@ -111,16 +111,16 @@ fn verdicts(view: &View, asked: &[(Bytes, Bytes)]) -> Vec<bool> {
             let next = [key, &b"\0"[..]].concat();
             let holds_keys = !end.is_empty() && (end == "\0" || end > key);
             if may && holds_keys {
-                assert!(view.check_read(who, key, b"").is_ok(), "{name}: {key:?} of a range");
+                assert!(view.check_read(who, key, b"").is_ok(), "{name:?}: {key:?} of a range");
                 if end == "\0" || end[..] > next[..] {
-                    assert!(view.check_read(who, &next, b"").is_ok(), "{name}: behind {key:?}");
+                    assert!(view.check_read(who, &next, b"").is_ok(), "{name:?}: behind {key:?}");
                 }
             }
             let watches = view.check_watch(who, key, end).is_ok();
-            assert!(!watches || may || key.is_empty(), "{name} watches what it may not see");
+            assert!(!watches || may || key.is_empty(), "{name:?} watches what it may not see");
             all.push(may);
         }
-        if let Some(user) = view.user(name) {
+        if let Some(user) = view.user_by_bytes(name) {
             assert!(user.roles().is_sorted(), "roles are looked for by their order");
         }
     }

@@ -29,12 +29,10 @@ pub const APPLY: Target = Target { name: "apply", run: apply, seeds: sequences, 
 fn envelope(input: &[u8]) {
     if let Ok(entry) = internal::decode_entry(&Bytes::copy_from_slice(input))
         && let Some(kind) = entry.kind
+        && let Ok(username) = str::from_utf8(&entry.username)
     {
-        let header = internal::Header {
-            id: entry.id,
-            username: entry.username(),
-            auth_revision: entry.auth_revision,
-        };
+        let header =
+            internal::Header { id: entry.id, username, auth_revision: entry.auth_revision };
         let again = internal::encode_entry_from(&header, kind, &entry.body);
         assert_eq!(internal::decode_entry(&again), Ok(entry), "an entry changes on its way");
     }

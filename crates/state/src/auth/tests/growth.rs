@@ -11,9 +11,9 @@ fn a_change_shares_the_other_users_and_roles_with_the_previous_view() {
     world.by("root", K::AuthRoleDelete, &pb::AuthRoleDeleteRequest { role: "u8".into() }).unwrap();
     let new = world.state.auth().view();
     let users = new.users.iter().filter(|(name, user)| !std::ptr::eq(*user, &old.users[*name]));
-    assert_eq!(users.map(|(name, _)| &**name).collect::<Vec<_>>(), ["u7", "u8"]);
+    assert_eq!(users.map(|(name, _)| &**name).collect::<Vec<_>>(), [b"u7", b"u8"]);
     let roles = new.roles.iter().filter(|(name, role)| !std::ptr::eq(*role, &old.roles[*name]));
-    assert_eq!(roles.map(|(name, _)| &**name).collect::<Vec<_>>(), ["u7"]);
+    assert_eq!(roles.map(|(name, _)| &**name).collect::<Vec<_>>(), [b"u7"]);
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn permissions_are_computed_once_for_users_with_equal_roles() {
     world.grant("shared", Type::Read, "a", "").unwrap();
     for _ in 0..2 {
         let view = world.state.auth().view();
-        assert_eq!(std::sync::Arc::strong_count(&view.users["u7"].granted), 100);
+        assert_eq!(std::sync::Arc::strong_count(&view.users[&b"u7"[..]].granted), 100);
         world.commit();
         world.restart();
     }
@@ -86,8 +86,9 @@ fn the_digest_and_the_permissions_follow_from_the_rows_after_each_change() {
         let hashes = view.digest_rows().into_iter().map(|(_, hash)| hash);
         assert_eq!(view.digest(), hashes.fold(0, u64::wrapping_add), "round {round}");
         for role in NAMES {
-            let users = view.user_names().filter(|name| view.user(name).unwrap().has_role(role));
-            assert!(users.eq(view.users_with(role)), "round {round}");
+            let users =
+                view.user_names().filter(|name| view.user_by_bytes(name).unwrap().has_role(role));
+            assert!(users.eq(view.users_with(role).map(str::as_bytes)), "round {round}");
         }
         view.enabled = true;
         for (username, user) in &view.users {
