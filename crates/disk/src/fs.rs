@@ -24,6 +24,11 @@ pub use map::probe_page_cache;
 pub use mem::MemDisk;
 pub use real::RealDisk;
 
+/// Whether an error means that there is no more room: the disk is full, or the user's quota is.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// How [`Disk::open`] opens a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
@@ -94,7 +99,7 @@ pub trait File: Send + Sync {
     /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Preallocates the range `from..to`, extending the file if necessary, so that later writes
-    /// there need no new blocks. Fails with `StorageFull` if there is not enough space.
+    /// there need no new blocks. If there is not enough space, [`is_full`] is true of the error.
     ///
     /// Pass the end of the already allocated part as `from`. Some file systems (XFS, ZFS) require
     /// free space for the whole range, even where blocks are already allocated.

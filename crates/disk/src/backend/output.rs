@@ -117,7 +117,7 @@ impl<'w> Output<'w> {
         }
         let with_step = len + self.grow;
         self.file_len = match self.file.allocate(self.file_len, with_step) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            Err(error) if crate::fs::is_full(&error) => {
                 // The extra bytes are only an optimization, so retry with the exact size.
                 self.file.allocate(self.file_len, len)?;
                 len

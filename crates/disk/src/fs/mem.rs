@@ -65,6 +65,7 @@ struct Inner {
     read_bytes: usize,
     fault: Option<Fault>,
     capacity: Option<u64>,
+    is_quota: bool,
     cache: Arc<Cache>,
 }
 
@@ -147,6 +148,11 @@ impl MemDisk {
         self.lock().capacity = bytes;
     }
 
+    /// Makes the capacity a user's quota, so that exceeding it fails with `QuotaExceeded`.
+    pub fn use_quota(&self) {
+        self.lock().is_quota = true;
+    }
+
     /// Bytes in use, as the capacity counts them.
     pub fn used(&self) -> u64 {
         self.lock().used()
@@ -217,7 +223,8 @@ impl Inner {
     fn room(&self, more: u64) -> io::Result<()> {
         match self.capacity {
             Some(capacity) if more > 0 && self.used() + more > capacity => {
-                Err(io::ErrorKind::StorageFull.into())
+                use io::ErrorKind::{QuotaExceeded, StorageFull};
+                Err(if self.is_quota { QuotaExceeded } else { StorageFull }.into())
             }
             _ => Ok(()),
         }

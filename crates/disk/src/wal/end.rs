@@ -1,7 +1,6 @@
 //! Prepares the end of the last segment for appending: removes a torn tail, and makes the valid
 //! records durable.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use etch_mutant::mutant;
@@ -72,7 +71,7 @@ pub(super) fn cut(
     };
     match keep() {
         // The copy is only for diagnosis, so a full disk must not prevent startup.
-        Err(e) if e.kind() == io::ErrorKind::StorageFull => {
+        Err(e) if crate::fs::is_full(&e) => {
             let _ = disk.remove(&copy);
         }
         kept => kept.map_err(in_file(copy))?,

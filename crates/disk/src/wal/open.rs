@@ -140,7 +140,7 @@ pub(super) fn open(
         // error here, because the WAL can still be read.
         match tail.file.allocate(end.len, options.segment_bytes) {
             Ok(()) => {}
-            Err(e) if e.kind() == std::io::ErrorKind::StorageFull => filled_to = u64::MAX,
+            Err(e) if crate::fs::is_full(&e) => filled_to = u64::MAX,
             Err(e) => return Err(in_file(tail.name.path.clone())(e)),
         }
     }

@@ -389,6 +389,18 @@ fn a_full_disk() {
     assert_eq!(disk.list(dir()).unwrap().len(), 1);
 }
 
+#[test]
+fn a_torn_tail_opens_at_a_full_quota() {
+    let disk = disk();
+    let mut wal = create(&disk);
+    disk.use_quota();
+    disk.set_capacity(Some(disk.used()));
+    fill(&mut wal, 1..=5, 700);
+    assert!(wal.append(&batch(vec![entry(1, 6, 5000)])).is_err());
+    drop(wal);
+    assert_eq!(open(&disk).unwrap().1.last_index, 5);
+}
+
 /// A small write is padded with zeros up to the next multiple of [`Options::fill`], unless that
 /// range is already zeroed. There is no padding past the preallocated size, or with or soon after a
 /// large write. The test detects the padding by placing marker bytes ahead of the records.
