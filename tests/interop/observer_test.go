@@ -329,6 +329,35 @@ func TestObserverWithOtherMaxLearners(t *testing.T) {
 	o.unharmed(t)
 }
 
+func TestObserverStartedAfterItsRemoval(t *testing.T) {
+	t.Parallel()
+	o := runObserved(t, 1)
+	o.observe(t)
+	id := o.id(t, o.at)
+	o.us.Stop(t, syscall.SIGTERM)
+	unhealthy(t, "removing the observer", func() error {
+		_, err := o.voters.MemberRemove(timeout(), id)
+		return err
+	})
+	o.observe(t)
+	if o.id(t, o.at) == id {
+		t.Error("the observer has the ID of the removed member")
+	}
+}
+
+// The second machine cannot join, because the list of the first does not name it.
+func TestObserverBesideAMachineThatCannotJoin(t *testing.T) {
+	t.Parallel()
+	c := runAutoCluster(t, 1)
+	waiting := c.place(t, "etch")
+	c.configureAuto(waiting, "--initial-cluster="+c.list(0, waiting))
+	c.members[waiting].Launch(t)
+	c.members[waiting].says(t, "the lists differ")
+	o := &observed{cluster: c, at: c.place(t, "etch")}
+	o.us = c.members[o.at]
+	o.observe(t)
+}
+
 // Under load, every other kill comes while the observer serves, and the others at some point of its start.
 func TestObserverKilled(t *testing.T) {
 	t.Parallel()

@@ -128,12 +128,12 @@ impl<M: Machine> Agent<'_, M> {
                 (Ended::Damaged(why), None) => {
                     Absence::Damaged { why, until: self.next_repair(now) }
                 }
-                (Ended::Removed, None) if self.machine.settings().is_observer => {
-                    Absence::Removed { until: now + OBSERVER_REJOIN_DELAY_MS }
-                }
                 // The process was started after the member's removal, so the operator wants it to
                 // run. Rejoin without a delay.
                 (Ended::Removed, None) if !self.has_taken_part => Absence::Removed { until: now },
+                (Ended::Removed, None) if self.machine.settings().is_observer => {
+                    Absence::Removed { until: now + OBSERVER_REJOIN_DELAY_MS }
+                }
                 (Ended::Removed, None) => Absence::Removed { until: now + REJOIN_DELAY_MS },
             };
             self.is_new_cluster = false;

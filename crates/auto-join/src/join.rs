@@ -261,18 +261,6 @@ impl<M: Machine> Agent<'_, M> {
     }
 
     async fn add(&mut self, survey: &Survey, via: &[Row], roster: &Roster) -> Result<Start, Wait> {
-        let is_observer = self.machine.settings().is_observer;
-        let needs_slot = |url: &&String| {
-            let waits = |state| matches!(state, State::Joining | State::Damaged);
-            survey.status(url).is_some_and(|s| s.mode == Mode::AutoJoin && waits(s.state))
-        };
-        if is_observer && let Some(url) = survey.answers.keys().find(needs_slot) {
-            return Err(format!(
-                "the observer waits, because {} needs to join as a learner first",
-                survey.name(url)
-            )
-            .into());
-        }
         mutant!(
             OldIdTakenOver,
             if let Some(us) = roster.members.iter().find(|row| self.is_ours(survey, row)) {
