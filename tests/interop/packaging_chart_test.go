@@ -82,6 +82,7 @@ func TestChartRenders(t *testing.T) {
 		"ETCD_AUTO_JOIN_CERT", "https://127.0.0.1:2382")
 	hasParts(t, "one pod without a security context", ok[string](t)(render("replicaCount=1,containerSecurityContext.enabled=false", "-n", "2024")),
 		"runAsUser: 1001", "maxUnavailable: 1", `namespace: "2024"`, "--auto-join]")
+	hasParts(t, "no eviction", ok[string](t)(render("pdb.maxUnavailable=0")), "\n  maxUnavailable: 0\n")
 	if out := ok[string](t)(render("auth.rbac.create=false", "--api-versions=security.openshift.io/v1")); strings.Contains(out, ": 1001") {
 		t.Error("OpenShift would refuse the pods' user or group")
 	}
