@@ -60,7 +60,10 @@ func TestArchiveWithDeleteMarkers(t *testing.T) {
 	})
 	s := a.startServer(t, "--archive-base-interval=1s", "--archive-verify-interval=1s", "--archive-retention=2s")
 	client := newClient(t, s)
-	for count := range 5 {
+	for count := range 6 {
+		if count == 4 {
+			s.Restart(t, syscall.SIGTERM)
+		}
 		until(t, "the member prunes", holds(func() bool {
 			direct.reaches(t, putAll(t, client, "key=value"))
 			mu.Lock()

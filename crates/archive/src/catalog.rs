@@ -134,7 +134,7 @@ impl Archive {
         // If a newer base has appeared, another member may just have pruned the segment that was
         // being read. That is a race, not damage.
         if matches!(end, Err(Error::Damaged(_))) && self.bases(timeline)?.pop() != newest {
-            return Err(Error::Store("the bases have changed while the end was read".into()));
+            return Err(Error::Pruned("the search for the last segment"));
         }
         end
     }

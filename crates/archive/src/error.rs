@@ -13,6 +13,11 @@ pub enum Error {
     /// evidence of damage. A restore uses other objects if it can.
     #[error("the archive's store fails: {0}")]
     Denied(String),
+    /// A member has pruned the objects that were being read. A retry may succeed.
+    #[error(
+        "the bases have changed during {0}, because a member has pruned the archive; try again"
+    )]
+    Pruned(&'static str),
     /// The encryption key is wrong or missing.
     #[error("{0}")]
     Key(String),

@@ -300,6 +300,9 @@ pub(crate) struct Header {
     /// segments, which object names alone do not. An older release resets the count.
     #[serde(default)]
     pub count: u64,
+    /// The first index of the segment before this one, or 0 in the timeline's first segment. Older
+    /// releases omit this field.
+    pub previous_first: Option<u64>,
     /// Entries up to this index may have been committed while the uploader was down or partitioned,
     /// so their timestamps may be too late.
     #[serde(default)]

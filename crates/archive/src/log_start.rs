@@ -5,14 +5,25 @@
 
 use std::ops::RangeInclusive;
 
-use crate::{Archive, Base, Error, Range, Timeline};
+use crate::{Archive, Base, Error, Mark, Range, Timeline};
 
 /// A segment has fewer entries than this, even if all its requests have the smallest size.
 const SEGMENT_ENTRIES_MAX: u64 = 400_000;
 
 /// Returns the lowest index at which the segment with the first entry after `base` can begin.
 pub(crate) fn earliest_segment(base: &Base) -> u64 {
-    base.index.saturating_sub(SEGMENT_ENTRIES_MAX)
+    if is_final(base) { base.index } else { base.index.saturating_sub(SEGMENT_ENTRIES_MAX) }
+}
+
+/// Returns the name for the pruning marker of a timeline whose segments up to its `last` entry are
+/// all deleted. No member has the ID 0, so the name is not that of a base.
+pub(crate) fn final_floor(last: Mark) -> Base {
+    Base { index: last.index + 1, time_ms: last.time_ms, revision: last.revision, member: 0 }
+}
+
+/// Returns whether a pruning marker comes from [`final_floor`].
+pub(crate) fn is_final(floor: &Base) -> bool {
+    floor.member == 0
 }
 
 impl Archive {
@@ -56,11 +67,25 @@ impl Archive {
     /// Searches backwards from the index `from` for the segments that an interrupted pruning has
     /// left. Returns the first index of the oldest such segment, or else `from`.
     pub(crate) fn oldest_leftover(&self, timeline: &Timeline, mut from: u64) -> Result<u64, Error> {
+        // Pruning deletes the oldest segment first. So if the previous segment is gone, all are.
+        if let Some(previous) = self.previous_first(timeline, from)?
+            && self.segments(timeline, previous, 1)?.pop().is_none_or(|first| first >= from)
+        {
+            return Ok(from);
+        }
         loop {
             match self.segments(timeline, from.saturating_sub(SEGMENT_ENTRIES_MAX), 1)?.pop() {
                 Some(first) if first < from => from = first,
                 _ => return Ok(from),
             }
+        }
+    }
+
+    /// Returns the first index of the segment before the one that begins at `first`, if that is known.
+    fn previous_first(&self, timeline: &Timeline, first: u64) -> Result<Option<u64>, Error> {
+        match self.read_segment(timeline, first) {
+            Err(error) if error.allows_fallback() => Ok(None),
+            segment => Ok(segment?.header.previous_first),
         }
     }
 

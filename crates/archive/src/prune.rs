@@ -11,6 +11,7 @@ use etch_mutant::mutant;
 use crate::ages::Ages;
 use crate::catalog::PAGE;
 use crate::format::DELETED;
+use crate::log_start::{final_floor, is_final};
 use crate::{
     Archive, Base, Error, Findings, Member, Range, Settings, Step, Timeline, Trial, Watcher,
 };
@@ -185,11 +186,15 @@ impl Pruning<'_> {
             archive.delete(old.iter().map(|base| timeline.manifest(base)).collect())?;
         deleted += archive.delete(old.iter().map(|base| timeline.database(base)).collect())?;
         old.iter().for_each(|base| self.ages.forget(base));
-        deleted += archive.prune_segments(timeline, from, needed)?;
+        let segments = archive.prune_segments(timeline, from, needed)?;
+        deleted += segments;
         self.pruned_to.insert(timeline.id, needed);
         unrecorded.as_ref().map(record).transpose()?;
         // Even a timeline without bases keeps its newest marker, at which the listings begin.
-        let newest = new_floor.or(names.floor());
+        let is_emptied = segments > 0 && old.len() == bases.len() && range.end.is_ok();
+        let last_floor = Some(final_floor(range.last())).filter(|_| is_emptied);
+        last_floor.as_ref().map(record).transpose()?;
+        let newest = new_floor.or(names.floor()).max(last_floor);
         let floors = names.floors.iter().filter(|old| Some(**old) < newest);
         Ok(deleted + archive.delete(floors.map(|floor| timeline.floor(floor)).collect())?)
     }
@@ -201,8 +206,11 @@ impl Pruning<'_> {
             return Ok(*known);
         }
         let start = self.archive.log_start(timeline, bases, *floor)?;
-        // This search passes delete markers, and must not stop the pruning if it is too slow.
-        let oldest = self.archive.oldest_leftover(timeline, start).unwrap_or(start);
+        let oldest = match floor.filter(is_final) {
+            Some(_) => start,
+            // This search can pass delete markers, and must not stop the pruning if it is too slow.
+            None => self.archive.oldest_leftover(timeline, start).unwrap_or(start),
+        };
         Ok(*self.pruned_to.entry(timeline.id).or_insert(oldest))
     }
 

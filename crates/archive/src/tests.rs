@@ -6,10 +6,14 @@ use std::io::{self, Read};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use etch_api::pb::raftpb::Entry;
+use prost::Message as _;
 use serde_json::{from_value, json};
 
+use crate::format::Fingerprint;
+use crate::log_start::final_floor;
 use crate::segments::Segments;
-use crate::{Archive, Base, Codec, Listed, Store, Timeline};
+use crate::{Archive, Base, Codec, Listed, Mark, Store, Timeline};
 
 /// The number of entries in each segment of [`aged`].
 const ENTRIES: u64 = 10_000;
@@ -124,6 +128,13 @@ fn a_completely_pruned_timeline_is_not_listed_from_its_start() {
     let range = archive.range(&timeline).unwrap();
     assert!(range.end.is_ok() && archive.oldest_base(&range).unwrap().is_none());
     assert!(bucket.borrow().passed < 150, "{} markers", bucket.borrow().passed);
+
+    let last = Mark { index: 1000 * ENTRIES, ..Mark::default() };
+    bucket.create(&timeline.floor(&final_floor(last)), Bytes::new()).unwrap();
+    bucket.borrow_mut().passed = 0;
+    let range = archive.range(&timeline).unwrap();
+    assert!(range.end.is_ok() && archive.oldest_base(&range).unwrap().is_none());
+    assert_eq!(bucket.borrow().passed, 0);
 }
 
 #[test]
@@ -131,6 +142,31 @@ fn the_segments_of_an_interrupted_pruning_are_found() {
     let (bucket, archive, timeline) = aged(555, &[900]);
     assert_eq!(archive.oldest_leftover(&timeline, 900 * ENTRIES + 1), Ok(555 * ENTRIES + 1));
     assert!(bucket.borrow().passed < 50, "{} markers", bucket.borrow().passed);
+}
+
+/// Replaces the segment `number` of [`aged`] with one that can be read.
+fn write_segment(bucket: &Rc<RefCell<Bucket>>, timeline: &Timeline, number: u64) {
+    let first = number * ENTRIES + 1;
+    let entry = Entry::normal(1, first, "request".into());
+    let header = json!({
+        "timeline": 1, "first": first, "previous_first": first - ENTRIES, "uploader": 1, "log_bytes": 0,
+        "previous": Fingerprint::default(), "marks": [{"index": first, "revision": 1, "time_ms": 0}],
+        "fingerprint": Fingerprint::default().after(std::slice::from_ref(&entry)),
+    });
+    let content =
+        [format!("{header}\n").into_bytes(), entry.encode_length_delimited_to_vec()].concat();
+    let object = Codec::unencrypted().encode_all(&content);
+    bucket.borrow_mut().objects.insert(timeline.segment(first), Some(object));
+}
+
+#[test]
+fn a_restarted_member_passes_one_delete_marker_unless_a_pruning_was_interrupted() {
+    for (pruned, markers) in [(900, 1), (899, 50), (555, 50)] {
+        let (bucket, archive, timeline) = aged(pruned, &[900]);
+        write_segment(&bucket, &timeline, 900);
+        assert_eq!(archive.oldest_leftover(&timeline, 900 * ENTRIES + 1), Ok(pruned * ENTRIES + 1));
+        assert!(bucket.borrow().passed <= markers, "{} markers", bucket.borrow().passed);
+    }
 }
 
 #[test]

@@ -51,7 +51,8 @@ impl Timelines {
     pub(crate) fn lineage<'t>(&'t self, of: &'t Timeline) -> impl Iterator<Item = &'t Timeline> {
         std::iter::successors(Some(of), |child| {
             let parent = child.parent.filter(|parent| *parent < child.number)?;
-            self.all.iter().find(|timeline| timeline.number == parent)
+            let at = self.all.binary_search_by_key(&parent, |timeline| timeline.number).ok()?;
+            Some(&self.all[at])
         })
     }
 }

@@ -134,7 +134,7 @@ impl Archive {
             if left.floor != plan.floor
                 || !plan.bases().iter().all(|base| left.bases.contains(base))
             {
-                return Err(Error::Store("the bases have changed during the trial restore".into()));
+                return Err(Error::Pruned("the trial restore"));
             }
         }
         let base = plan.bases[plan.bases.len() - 1];

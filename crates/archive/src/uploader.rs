@@ -278,6 +278,7 @@ impl Uploader {
             log_bytes: end.log_bytes + self.draft.data_bytes,
             marks: marks.iter().map(|reading| reading.mark).collect(),
             count: end.count + 1,
+            previous_first: Some(end.segment),
             untimed: self.shared.lock().untimed.max(self.started_at.unwrap_or(0)),
             jumps: jumps_after(&end.jumps, (end.mark, offset_ms), &marks),
         };

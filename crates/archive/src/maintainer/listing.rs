@@ -1,6 +1,8 @@
 //! Lists the bases and trial results of the member's timeline, and updates the archive's status
 //! from them.
 
+use std::collections::BTreeMap;
+
 use super::Maintainer;
 use crate::catalog::BaseNames;
 use crate::clock::DELAY_MAX_MS;
@@ -165,10 +167,13 @@ impl Maintainer {
     /// timelines, and ancestors whose cluster kept writing after a restore.
     fn count_foreign(&self, ours: &Timeline) -> Result<usize, Error> {
         let timelines = self.archive.timelines()?;
+        let ancestors: BTreeMap<u32, Option<u64>> = timelines
+            .lineage(ours)
+            .filter_map(|child| Some((child.parent?, child.parent_end)))
+            .collect();
         let mut count = 0;
         for other in timelines.iter().filter(|other| other.id != ours.id) {
-            let child = timelines.lineage(ours).find(|child| child.parent == Some(other.number));
-            count += match child.map(|child| child.parent_end) {
+            count += match ancestors.get(&other.number) {
                 None => 1,
                 Some(None) => 0,
                 Some(Some(end)) => self.archive.segments(other, end + 1, 1)?.len(),

@@ -97,6 +97,7 @@ mod tests {
                 log_bytes: draft.data_bytes,
                 marks: vec![Mark { index: 7, ..Mark::default() }],
                 count: 1,
+                previous_first: Some(0),
                 untimed: 0,
                 jumps: Vec::new(),
             };

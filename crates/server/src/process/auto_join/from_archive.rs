@@ -103,7 +103,7 @@ pub(super) fn warn(join: &JoinState, warning: &str) {
 
 fn refusal(error: Error) -> CommandError {
     CommandError {
-        is_temporary: matches!(error, Error::Store(_) | Error::Denied(_)),
+        is_temporary: matches!(error, Error::Store(_) | Error::Denied(_) | Error::Pruned(_)),
         why: error.to_string(),
     }
 }
