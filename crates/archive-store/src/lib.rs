@@ -69,10 +69,18 @@ impl Access {
     /// Validates the flags, and reads the key file and the `AWS_*` environment variables. Sends no
     /// request. An error names the invalid flag or variable.
     pub fn new(flags: &Flags) -> anyhow::Result<Self> {
-        let variables = env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        Self::with_variables(flags, &variables.collect::<Vec<_>>())
+        let mut variables = Vec::new();
+        for (name, value) in env::vars_os() {
+            let Ok(name) = name.into_string() else { continue };
+            match value.into_string() {
+                Ok(value) => variables.push((name, value)),
+                Err(_) if name.starts_with("AWS_") && flags.url.starts_with("s3:") => {
+                    bail!("{name} is not valid UTF-8")
+                }
+                Err(_) => {}
+            }
+        }
+        Self::with_variables(flags, &variables)
     }
 
     /// Like [`Self::new`], with these variables instead of the environment of the process.
@@ -81,9 +89,12 @@ impl Access {
             bail!("--archive-url has a line break or another control character");
         }
         let location = match flags.url.split_once("://") {
-            Some(("file", path)) if path.starts_with('/') => Location::Directory(Directory::new(
-                percent_encoding::percent_decode_str(path).decode_utf8_lossy().as_ref().into(),
-            )),
+            Some(("file", path)) if path.starts_with('/') => {
+                let Ok(path) = percent_encoding::percent_decode_str(path).decode_utf8() else {
+                    bail!("the path in --archive-url is not valid UTF-8");
+                };
+                Location::Directory(Directory::new(path.as_ref().into()))
+            }
             Some(("s3", place)) => {
                 Location::Bucket(Box::new(Bucket::new(place, flags, variables)?))
             }
@@ -167,6 +178,13 @@ mod tests {
             assert!(why.contains("--archive-instance-credentials"), "{variables:?}: {why}");
         }
         check(plain("s3://bucket/a/b/"), &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]).unwrap();
+    }
+
+    #[test]
+    fn an_escaped_path_must_be_utf_8() {
+        check(plain("file:///%E6%95%B0"), &[]).unwrap();
+        let why = check(plain("file:///%CA%FD"), &[]).unwrap_err().to_string();
+        assert!(why.contains("not valid UTF-8"), "{why}");
     }
 
     #[test]

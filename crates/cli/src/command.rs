@@ -213,6 +213,8 @@ pub struct Program {
     pub hide_root_help: bool,
     /// Whether a usage error is printed a second time at the end, as `etcdutl` does.
     pub repeats_errors: bool,
+    /// A check of the flags and arguments that precedes every command.
+    pub check: Run,
 }
 
 impl Program {
@@ -227,6 +229,7 @@ impl Program {
             help_footer: "",
             hide_root_help: false,
             repeats_errors: false,
+            check: |_| Ok(()),
         }
     }
 

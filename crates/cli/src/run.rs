@@ -106,7 +106,7 @@ fn call(
     }
     check_args(program, command, path, &matches.args)?;
     check_required(&matches)?;
-    Ok(match run(&matches) {
+    Ok(match (program.check)(&matches).and_then(|()| run(&matches)) {
         Ok(()) => 0,
         Err(Failure { code, text, cause }) => {
             if !text.is_empty() {

@@ -45,6 +45,7 @@ fn program() -> Program {
         help_footer: "More.",
         hide_root_help: true,
         repeats_errors: false,
+        check: |_| Ok(()),
     }
 }
 

@@ -5,7 +5,7 @@ use etch_cli::{Failure, Flag, Matches, Value};
 use etch_gotext as go;
 
 use crate::options::is_global;
-use crate::{exit, log};
+use crate::{exit, log, words};
 
 const PREFIX: &str = "ETCDCTL_";
 
@@ -43,7 +43,7 @@ fn inherited(path: &str, flags: &[Flag]) -> Vec<Flag> {
 struct EnvMatches {
     /// The flags that variables set, with their values.
     set: Vec<(&'static str, String)>,
-    /// The variables that set no flag, as `NAME=value`.
+    /// The names of the variables that set no flag. Their values can be passwords.
     unknown: Vec<String>,
     /// The first variable whose flag is also on the command line.
     conflict: Option<String>,
@@ -60,7 +60,7 @@ fn look(flags: &[Flag], variables: &[(String, String)]) -> EnvMatches {
             }
             Some(flag) if !value.is_empty() => found.set.push((flag.name, value.clone())),
             _ if SILENT.contains(&name.as_str()) => {}
-            _ => found.unknown.push(format!("{name}={value}")),
+            _ => found.unknown.push(name.clone()),
         }
     }
     found
@@ -69,10 +69,11 @@ fn look(flags: &[Flag], variables: &[(String, String)]) -> EnvMatches {
 /// Sets the flags that are not on the command line from their environment variables.
 ///
 /// # Errors
-/// Fails if a global flag is set both on the command line and by a variable.
+/// Fails if a global flag is set both on the command line and by a variable, or if the value for a
+/// flag is not UTF-8.
 pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     let mut variables: Vec<(String, String)> = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, words::from_os(value))))
         .collect();
     for other in OF_CLUSTER.iter().filter(|name| matches.flags.iter().all(|f| f.name != **name)) {
         variables.retain(|(name, _)| *name != variable(other));
@@ -91,6 +92,9 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
         return Err(Failure::silent(exit::ERROR));
     }
     for (flag, value) in found.set {
+        if words::bytes(&value) != value {
+            return Err(words::not_text(variable(flag)));
+        }
         // As in etcdctl, an invalid value leaves the flag unchanged. Unlike etcdctl, log a warning.
         if let Err(why) = matches.set(flag, &value) {
             let name = variable(flag);
@@ -153,7 +157,7 @@ mod tests {
         ]);
         let want = EnvMatches {
             set: vec![("dial-timeout", "3s".into())],
-            unknown: vec!["ETCDCTL_NOPE=1".into(), "ETCDCTL_USER=".into()],
+            unknown: vec!["ETCDCTL_NOPE".into(), "ETCDCTL_USER".into()],
             conflict: None,
         };
         assert_eq!(look(&global_flags(), &given), want);
@@ -169,7 +173,7 @@ mod tests {
             assert_eq!(found.set, [("cluster", "true".to_owned())]);
         }
         let found = look(&inherited("etcdctl defrag", &flags), &given);
-        assert_eq!(found.unknown, ["ETCDCTL_CLUSTER=true"]);
+        assert_eq!(found.unknown, ["ETCDCTL_CLUSTER"]);
         flags.last_mut().unwrap().given = true;
         assert_eq!(look(&inherited("etcdctl endpoint status", &flags), &given).conflict, None);
     }

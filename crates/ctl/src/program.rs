@@ -6,7 +6,7 @@ use crate::groups::{AUTHENTICATION, CLUSTER, CONCURRENCY, KV, UTILITY};
 use crate::{
     alarm, auth, check, cluster, compaction, completion, defrag, del, downgrade, elect, endpoint,
     export, get, history, import, lease, lock, member, mirror, move_leader, options, put, role,
-    snapshot, top, txn, usage, user, version, watch,
+    snapshot, top, txn, usage, user, version, watch, words,
 };
 
 /// Builds the command tree. `name` is the name by which the program was invoked.
@@ -46,6 +46,7 @@ pub fn program(name: &'static str) -> Program {
         help_footer: footer(name),
         hide_root_help: true,
         repeats_errors: false,
+        check: words::check,
     }
 }
 

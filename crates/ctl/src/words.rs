@@ -1,12 +1,35 @@
 //! Command-line arguments that are not valid UTF-8.
 //!
 //! Keys and values may be any bytes, but `etch_cli` parses strings. Invalid bytes are therefore
-//! escaped as Unicode private-use characters before parsing, and restored afterwards.
+//! escaped as Unicode private-use characters before parsing, and restored afterwards. Anything
+//! else must be UTF-8: an escaped path would name another file.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
+use etch_cli::{Failure, Matches, Value};
+
+use crate::bad_args;
+
+/// The commands whose arguments are keys, values or the words of a command to execute, each with
+/// the position of the first such argument.
+const BINARY_ARGUMENTS: [(&str, usize); 11] = [
+    ("del", 0),
+    ("elect", 0),
+    ("export", 0),
+    ("get", 0),
+    ("history", 0),
+    ("lock", 0),
+    ("put", 0),
+    ("role grant-permission", 1),
+    ("role revoke-permission", 1),
+    ("usage", 0),
+    ("watch", 0),
+];
+
+/// The flags whose values are parts of keys.
+const BINARY_FLAGS: [&str; 3] = ["prefix", "dest-prefix", "separators"];
 
 /// The first private-use code point for escapes. The byte `b` is escaped as `FIRST + b`.
 const FIRST: u32 = 0x10_fe00;
@@ -52,6 +75,36 @@ pub fn bytes(word: &str) -> Bytes {
         }
     }
     bytes.into()
+}
+
+/// Refuses escaped bytes in the flags and arguments that are used as text. The message omits the
+/// value, which can be a password.
+pub fn check(matches: &Matches) -> Result<(), Failure> {
+    let is_binary = |word: &String| word.chars().any(|c| shown(c).is_some());
+    for flag in matches.flags.iter().filter(|flag| !BINARY_FLAGS.contains(&flag.name)) {
+        let words = match &flag.value {
+            Value::Text(text) => std::slice::from_ref(text),
+            Value::List(list) => list.as_slice(),
+            _ => continue,
+        };
+        if words.iter().any(is_binary) {
+            return Err(not_text(format_args!("--{}", flag.name)));
+        }
+    }
+    let command = matches.path.strip_prefix(matches.program.name).unwrap_or_default().trim_start();
+    let binary = BINARY_ARGUMENTS.iter().find(|(name, _)| *name == command);
+    let texts = binary.map_or(usize::MAX, |(_, first)| *first);
+    match matches.args.iter().take(texts).position(is_binary) {
+        Some(at) => Err(not_text(format_args!("argument {} of {command}", at + 1))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the failure for a setting that is not UTF-8.
+pub fn not_text(setting: impl std::fmt::Display) -> Failure {
+    bad_args(format!(
+        "{setting} is not valid UTF-8; only keys, values and commands can have any bytes"
+    ))
 }
 
 #[cfg(test)]

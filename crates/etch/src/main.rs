@@ -10,6 +10,7 @@ mod panics;
 mod reference;
 mod server;
 mod signals;
+mod text;
 mod tool;
 
 use std::path::Path;
@@ -30,7 +31,20 @@ fn main() -> ExitCode {
     }
     let mut args: Vec<String> =
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    match part(&args) {
+    let component = part(&args);
+    let checked = match component {
+        Component::Ctl(..) | Component::Help => Ok(()),
+        Component::Server => text::check_arguments().and_then(|()| text::check_variables("")),
+        Component::Archive(_) => {
+            text::check_arguments().and_then(|()| text::check_variables("archive-"))
+        }
+        _ => text::check_arguments(),
+    };
+    if let Err(why) = checked {
+        eprintln!("Error: {why}");
+        return ExitCode::FAILURE;
+    }
+    match component {
         Component::Utl(name, words) => return ExitCode::from(etch_utl::run(name, words)),
         Component::Archive(words) => return ExitCode::from(etch_archive_tool::run(words)),
         Component::Certs(words) => return tool::run(certs::program(), words),

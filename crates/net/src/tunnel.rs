@@ -23,7 +23,9 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 /// apply a timeout.
 pub(crate) fn dial_as_client(host: &str, port: u16) -> BoxFuture<'_, Result<TcpStream, Error>> {
     Box::pin(async move {
-        match Proxy::choose(host, port, |name| std::env::var(name).ok())? {
+        // A variable that is not UTF-8 must not count as unset, which would change the route.
+        let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
+        match Proxy::choose(host, port, variable)? {
             Some(proxy) => {
                 let address = join_host_port(&proxy.host, proxy.port);
                 proxy

@@ -98,7 +98,9 @@ impl Write for RecordedStderr {
 
 /// The command line for the log, without the passwords of endpoints.
 pub(crate) fn shown_args() -> Vec<String> {
-    std::env::args().map(|arg| etch_net::urls::without_password(&arg)).collect()
+    std::env::args_os()
+        .map(|arg| etch_net::urls::without_password(&arg.to_string_lossy()))
+        .collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Reads the configuration from the `ETCDCTL_*` environment variables of `etcdctl`.
 
 use etch_tls::certs_dir::{Kind, Paths};
+use std::cell::OnceCell;
 use std::time::Duration;
 
 use super::{Config, Pem, Tls, parse_duration};
@@ -8,8 +9,17 @@ use crate::error::{Error, Result};
 
 impl Config {
     /// The configuration that `etcdctl` would take from this process's environment.
+    /// Fails if one of the variables that it reads is not UTF-8.
     pub fn from_env() -> Result<Config> {
-        Config::from_vars(|name| std::env::var(name).ok())
+        let not_text = OnceCell::new();
+        let config = Config::from_vars(|name| {
+            let value = std::env::var_os(name)?.into_string().ok();
+            if value.is_none() {
+                not_text.get_or_init(|| Error::Invalid(format!("{name} is not valid UTF-8")));
+            }
+            value
+        });
+        not_text.into_inner().map_or(config, Err)
     }
 
     /// Like [`Config::from_env`], with a function that looks variables up.
@@ -66,7 +76,8 @@ impl Vars<'_> {
 
     fn read<T>(&self, name: &str, read: impl Fn(&str) -> Option<T>) -> Result<Option<T>> {
         let Some(text) = self.get(name) else { return Ok(None) };
-        let bad = || Error::Invalid(format!("ETCDCTL_{name}: {text:?} makes no sense"));
+        // After a missing line break, the value has the next variable, which can be the password.
+        let bad = || Error::Invalid(format!("ETCDCTL_{name} has an invalid value"));
         read(&text).map(Some).ok_or_else(bad)
     }
 

@@ -105,6 +105,7 @@ impl Demo {
             found.ok_or_else(|| anyhow!("127.0.0.1 has no free ports from 24790 to 25789"))?;
         let mode = Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix("etch-demo-").permissions(mode).tempdir()?;
+        anyhow::ensure!(dir.path().to_str().is_some(), "TMPDIR is not valid UTF-8");
         fs::create_dir(dir.path().join("archive"))?;
         let members = (1..=3).map(|number| Member::new(number, base, dir.path())).collect();
         Ok(Self { members, dir, password_file: None, _reservation })
