@@ -124,7 +124,20 @@ func TestSecretsInMalformedSettings(t *testing.T) {
 	for _, value := range []string{"ETCD_HEARTBEAT_INTERVAL=100 ", "ETCD_MEMORY_LIMIT=1GiB\n", "ETCD_UNKNOWN=1 "} {
 		checkNotPrinted(t, value, outputOfStart(t, []string{value + variable}))
 	}
+	checkNotPrinted(t, "an unknown variable", outputOfStart(t, []string{"ETCD_ROOT_PW=" + marked}))
+	checkNotPrinted(t, "a password with a blank", outputOfStart(t, nil, "--discovery-password", "my", marked))
+	checkNotPrinted(t, "a password in a URL", outputOfStart(t, []string{"ETCD_DISCOVERY_ENDPOINTS=http://ann:" + marked + "@127.0.0.1:1", "ETCD_ELECTION_TIMEOUT=0"}))
+	for _, words := range [][]string{
+		{"ETCDCTL_PASSWD=" + marked, asEtcdctl(t), "--endpoints=" + freeURL(t), "--dial-timeout=1ms", "--command-timeout=1ms", "get", "k"},
+		{asEtcdctl(t), "get", "k", "-p" + marked},
+	} {
+		out, _ := run(t, "", append([]string{"env"}, words...)...)
+		checkNotPrinted(t, words[0], out)
+	}
 	for _, text := range []string{
+		"discovery-config: {client: {auth: {pasword:" + marked + "}}}",
+		"discovery-config: {client: {auth: {password: a," + marked + ": b}}}",
+		"heartbeat-interval: 100\n  pasword:" + marked,
 		"discovery-config: {auth: {password:" + marked + "}}",
 		"discovery-config:\n  auth:\n    password:" + marked,
 		"discovery-config:\n  auth:\n    password: \"" + marked,

@@ -234,7 +234,7 @@ fn long_flag(
     warnings: &mut Vec<String>,
 ) -> Result<(), UsageError> {
     if word.starts_with(['-', '=']) {
-        return Err(UsageError::new(format!("bad flag syntax: --{word}")));
+        return Err(UsageError::new(format!("bad flag syntax: --{}", without_password(word))));
     }
     let (name, value) = match word.split_once('=') {
         Some((name, value)) => (name, Some(value)),
@@ -271,7 +271,8 @@ fn short_flags(
         let behind = &letters[letter.len_utf8()..];
         let Some(flag) = flags.iter_mut().find(|f| f.short == Some(letter)) else {
             return Err(UsageError::new(format!(
-                "unknown shorthand flag: '{letter}' in -{letters}"
+                "unknown shorthand flag: '{letter}' in -{}",
+                without_password(letters)
             )));
         };
         if let Some(value) = behind.strip_prefix('=').filter(|value| !value.is_empty()) {
@@ -291,6 +292,19 @@ fn short_flags(
         return set(flag, value, warnings);
     }
     Ok(())
+}
+
+/// Returns a malformed flag for an error message, without a value that may be a password. Other
+/// programs take `-pPASSWORD` and `-uUSER:PASSWORD`.
+fn without_password(word: &str) -> String {
+    let name = word.trim_start_matches('-');
+    if name.len() > 1 && name.starts_with(['p', 'u']) {
+        return format!("{}***", &word[..=word.len() - name.len()]);
+    }
+    match word.split_once('=') {
+        Some((name, _)) if !name.is_empty() => format!("{name}=***"),
+        _ => word.to_owned(),
+    }
 }
 
 fn set(flag: &mut Flag, value: &str, warnings: &mut Vec<String>) -> Result<(), UsageError> {
@@ -353,6 +367,9 @@ mod tests {
             ("--nope", "unknown flag: --nope"),
             ("-z", "unknown shorthand flag: 'z' in -z"),
             ("-vz", "unknown shorthand flag: 'z' in -z"),
+            ("-psecret", "unknown shorthand flag: 'p' in -p***"),
+            ("-dest-pasword=secret", "unknown shorthand flag: 'd' in -dest-pasword=***"),
+            ("---user=a:secret", "bad flag syntax: ---u***"),
             ("-w", "flag needs an argument: 'w' in -w"),
             ("--limit", "flag needs an argument: --limit"),
             ("--=x", "bad flag syntax: --=x"),

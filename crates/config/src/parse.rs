@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::former::FORMER;
 use crate::note::Note;
+use crate::urls::without_password;
 use crate::{Config, extension, table};
 
 /// Why a command line was refused.
@@ -39,13 +40,17 @@ pub fn unknown_flag(args: &[String]) -> Option<String> {
 
 /// Reads the arguments after the program's name into `config`.
 pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), CommandLineError> {
+    // The error for the argument that has `later` arguments after it.
+    let stray = |later: usize| {
+        CommandLineError::Argument(without_secrets(args).swap_remove(args.len() - later - 1))
+    };
     let mut rest = args.iter();
     while let Some(arg) = rest.next() {
         if arg == "--" {
             break;
         }
         let Some(body) = arg.strip_prefix('-').filter(|body| !body.is_empty()) else {
-            return Err(CommandLineError::Argument(arg.clone()));
+            return Err(stray(rest.len()));
         };
         let body = body.strip_prefix('-').unwrap_or(body);
         if body.is_empty() || body.starts_with(['-', '=']) {
@@ -81,7 +86,7 @@ pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), C
         })?;
     }
     match rest.next() {
-        Some(left) => Err(CommandLineError::Argument(left.clone())),
+        Some(_) => Err(stray(rest.len())),
         None => Ok(()),
     }
 }
@@ -128,7 +133,7 @@ pub(super) fn environment(
             false => extension::try_set(config, &name, notes, set),
         };
         if is_set {
-            let shown = if is_secret(flag.name) { "***" } else { value };
+            let shown = if is_secret(flag.name) { "***".into() } else { without_password(value) };
             notes.push(Note::new(
                 Level::Info,
                 "recognized and used environment variable",
@@ -170,11 +175,11 @@ fn leftovers(
                 vec![("key", json!(name)), ("value", json!(value))],
             ));
         } else if name.starts_with("ETCD_") {
-            let shown = if is_secret(&name.to_lowercase()) { "***" } else { value };
+            // Unlike etcd, omit the value: the name may be a misspelt name of a password.
             notes.push(Note::new(
                 Level::Warn,
                 "unrecognized environment variable",
-                vec![("environment-variable", json!(format!("{name}={shown}")))],
+                vec![("environment-variable", json!(name))],
             ));
         }
     }
@@ -211,17 +216,21 @@ pub(super) fn is_secret(name: &str) -> bool {
 pub(super) fn without_secrets(args: &[String]) -> Vec<String> {
     let mut shown = Vec::with_capacity(args.len());
     let mut hide_next = false;
+    // A password with a blank and without quotes continues in the words up to the next flag.
+    let mut follows_secret = false;
     for arg in args {
         let (name, value) = match arg.split_once('=') {
             Some((name, value)) => (name, Some(value)),
             None => (arg.as_str(), None),
         };
         let secret = arg.starts_with('-') && is_secret(name);
+        let is_hidden = hide_next || follows_secret && !arg.starts_with('-');
         shown.push(match value {
-            _ if hide_next => "***".to_owned(),
+            _ if is_hidden => "***".to_owned(),
             Some(_) if secret => format!("{name}=***"),
-            _ => arg.clone(),
+            _ => without_password(arg),
         });
+        follows_secret = is_hidden || secret;
         hide_next = !hide_next && secret && value.is_none();
     }
     shown

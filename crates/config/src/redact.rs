@@ -9,8 +9,15 @@ use crate::loaded::Loaded;
 use crate::note::Note;
 
 /// The ends of the names of all settings whose values are secret, in lower case and with dashes.
-const SECRET_NAMES: [&str; 5] =
-    ["password", "discovery-user", "etcdctl-user", "secret-access-key", "session-token"];
+const SECRET_NAMES: [&str; 7] = [
+    "password",
+    "passwd",
+    "pass",
+    "discovery-user",
+    "etcdctl-user",
+    "secret-access-key",
+    "session-token",
+];
 
 /// The beginning of the archive's key, which an operator may give in place of the key's file.
 const AGE_KEY: &str = "AGE-SECRET-KEY-";
@@ -53,10 +60,18 @@ fn message(text: &str) -> String {
 /// An unknown key of the configuration file as it may be shown. `password:secret` is a single key in
 /// YAML, because no blank follows the colon.
 pub(super) fn key(key: &str) -> String {
-    let is_separated = |end: &usize| key[*end..].starts_with([':', '=', ' ']);
-    match ends_of_names(key).into_iter().filter(is_separated).min() {
+    match key.find([':', '=', ' ']) {
         Some(end) => format!("{}***", &key[..=end]),
         None => key.to_owned(),
+    }
+}
+
+/// An invalid value of the configuration file as it may be shown. YAML joins an indented line to the
+/// value above it, so only the first word is certainly the value.
+pub(super) fn value(text: &str) -> String {
+    match text.split_once(char::is_whitespace) {
+        Some((first, rest)) if rest.contains([':', '=']) => format!("{first} ***"),
+        _ => text.to_owned(),
     }
 }
 
@@ -90,6 +105,8 @@ mod tests {
             assert_eq!(message(text), text);
         }
         assert_eq!(key("auth.password:x"), "auth.password:***");
+        assert_eq!(key("pasword:x"), "pasword:***");
+        assert_eq!([value("1 pasword:x"), value("1 GiB")], ["1 ***", "1 GiB"]);
         assert_eq!(key("password-file"), "password-file");
     }
 }

@@ -54,7 +54,7 @@ impl Span {
         match self {
             Span::Nanoseconds(n) => Ok(Duration::from_nanos(n)),
             Span::Text(text) => parse_duration(&text)
-                .ok_or_else(|| Error::Invalid(format!("{key}: {text:?} is no duration"))),
+                .ok_or_else(|| Error::Invalid(format!("{key} must be a duration such as 10s"))),
         }
     }
 }
@@ -80,10 +80,14 @@ impl Config {
     /// # Ok::<(), etch_client::Error>(())
     /// ```
     pub fn from_yaml(text: &str) -> Result<Config> {
-        // A snippet would show the lines around a mistake, which can have the password.
-        let options = serde_saphyr::options! { with_snippet: false };
-        let file: Option<File> = serde_saphyr::from_str_with_options(text, options)
-            .map_err(|e| Error::Invalid(format!("the configuration is no valid YAML: {e}")))?;
+        let file: Option<File> = serde_saphyr::from_str(text).map_err(|error| {
+            // The library's message quotes the text. After a typo, any part of it can be the password.
+            let place = error.location().map(|at| format!(" in line {}", at.line()));
+            Error::Invalid(format!(
+                "the configuration is no valid YAML{}: check the syntax, the name of the key and the type of the value",
+                place.unwrap_or_default()
+            ))
+        })?;
         let mut file = file.unwrap_or_default();
         let mut config = Config::new(std::mem::take(&mut file.endpoints));
         for (key, span, field) in [
@@ -231,9 +235,23 @@ server-name: s
     }
 
     #[test]
+    fn a_mistake_in_the_line_of_the_password_does_not_print_the_password() {
+        for text in [
+            "{username: a, password:hunter2}",
+            "password:hunter2",
+            "dial-timeout: 2s\n  password:hunter2",
+            "require-leader: true\n  password:hunter2",
+            "password: *hunter2",
+        ] {
+            let error = Config::from_yaml(text).expect_err(text).to_string();
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
+
+    #[test]
     fn mistakes_are_named() {
         for (text, word) in [
-            ("endpoint: [a:1]", "endpoint"),
+            ("token: t\nendpoint: [a:1]", "line 2"),
             ("dial-timeout: soon", "dial-timeout"),
             ("cert-file: c", "key-file"),
             ("endpoints: [", "YAML"),
