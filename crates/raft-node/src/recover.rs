@@ -329,8 +329,14 @@ impl Recovery {
         let at = |e| RecoverError::Io(self.snap_dir.clone(), e);
         disk.create_dir_all(&self.snap_dir).map_err(at)?;
         for name in disk.list(&self.snap_dir).map_err(at)? {
-            if name.starts_with("tmp") {
-                disk.remove(&self.snap_dir.join(&name)).map_err(at)?;
+            let path = self.snap_dir.join(&name);
+            // A directory is the operator's, because a member creates none here.
+            if name.starts_with("tmp")
+                && let Err(error) = disk.remove(&path)
+                && error.kind() != std::io::ErrorKind::IsADirectory
+                && disk.list(&path).is_err()
+            {
+                return Err(at(error));
             }
         }
         Ok(())

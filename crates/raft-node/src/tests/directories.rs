@@ -93,6 +93,16 @@ fn i11613_files_of_an_interrupted_defragmentation_are_removed() {
 }
 
 #[test]
+fn a_directory_with_the_name_of_a_temporary_file_stays() {
+    let disk = World::open(MemDisk::new()).disk.crash(Crash::KeepAll);
+    let snap = Path::new("/data/member/snap");
+    disk.create_dir_all(&snap.join("tmp")).expect("a new directory");
+    drop(disk.open(&snap.join("tmp123"), Open::Create).expect("a new file"));
+    World::open(disk.clone());
+    assert_eq!(disk.list(snap).expect("a directory"), ["db", "tmp"]);
+}
+
+#[test]
 fn nothing_begins_beside_half_a_restore() {
     let disk = MemDisk::new();
     let half = Path::new("/data/member.restoring");
