@@ -8,7 +8,7 @@ use etch_client::{KeySpan, PermissionType};
 use crate::connect::Ctl;
 use crate::display::print;
 use crate::line::invalid;
-use crate::{bad_args, groups, password, surplus};
+use crate::{bad_args, groups, password, surplus, words};
 
 const PASSWORD_FILE: &str = "new-user-password-file";
 
@@ -114,7 +114,7 @@ fn add(matches: &Matches) -> Result<(), Failure> {
             client
                 .role_grant_permission(
                     name,
-                    KeySpan::prefix(prefix.to_owned()),
+                    KeySpan::prefix(words::bytes(prefix)),
                     PermissionType::Readwrite,
                 )
                 .await?;

@@ -29,7 +29,7 @@ const BINARY_ARGUMENTS: [(&str, usize); 11] = [
 ];
 
 /// The flags whose values are parts of keys.
-const BINARY_FLAGS: [&str; 3] = ["prefix", "dest-prefix", "separators"];
+const BINARY_FLAGS: [&str; 4] = ["prefix", "grant-prefix", "dest-prefix", "separators"];
 
 /// The first private-use code point for escapes. The byte `b` is escaped as `FIRST + b`.
 const FIRST: u32 = 0x10_fe00;
