@@ -183,18 +183,14 @@ func TestPeerAutoTLSIgnoresChecks(t *testing.T) {
 func TestCertificateChecksThatMisleadAreWarnedOf(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "ca")
-	id := ca.sign(t, "member", nil)
-	flags := []string{"--auto-tls", "--client-cert-auth", "--peer-client-cert-auth", "--peer-cert-file=" + id.cert, "--peer-key-file=" + id.key}
-	warnings := []string{"--client-cert-auth without --trusted-ca-file", "--peer-client-cert-auth without --peer-trusted-ca-file"}
-	for _, more := range [][]string{nil, {"--trusted-ca-file=" + ca.file, "--peer-trusted-ca-file=" + ca.file}} {
+	flags := []string{"--auto-tls", "--client-cert-auth"}
+	for _, more := range [][]string{nil, {"--trusted-ca-file=" + ca.file}} {
 		s := secureServer(t, "etch", append(more, flags...)...)
 		s.Env = []string{"SSL_CERT_FILE=" + ca.file}
 		s.Start(t)
 		logs(t, s.Log, "--auto-tls does not turn off the check of client certificates")
-		for _, warning := range warnings {
-			if warned := strings.Contains(s.Log.String(), warning); warned != (more == nil) {
-				t.Errorf("%q, %s: warned: %v", more, warning, warned)
-			}
+		if warned := strings.Contains(s.Log.String(), "--client-cert-auth without --trusted-ca-file"); warned != (more == nil) {
+			t.Errorf("%q: warned: %v", more, warned)
 		}
 	}
 }

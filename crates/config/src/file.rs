@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};
 use crate::note::{Note, NoteKind};
 use crate::table::{self, A_SIZE, Flag, Kind};
+use crate::tls::demand;
 use crate::{Config, extension, redact, urls};
 
 /// Flags that have no top-level key in the file.
@@ -173,6 +174,11 @@ impl Reader<'_> {
                         group.is_strict && !restricts_nothing(&name, &value.value, entries)
                     });
                     self.unknown(strict, key.line, &redact::key(&path))?;
+                    if matches!(&value.value, Value::Scalar(text) if scalar::boolean(text) == Some(true))
+                    {
+                        let place = format!("{}:{}: {path}", self.path, key.line);
+                        demand::note_unread(&name, &place, self.notes);
+                    }
                 }
             }
         }
@@ -239,7 +245,7 @@ fn set(config: &mut Config, path: &str, key: &str, to: Kind, node: &Node) -> Res
     }
     let expected = |what: &str| {
         let found = match value {
-            Value::Scalar(text) => format!("{text:?}"),
+            Value::Scalar(text) => format!("{:?}", redact::value(text)),
             other => kind(other).to_owned(),
         };
         invalid(path, node.line, key, format!("expected {what}, found {found}"))

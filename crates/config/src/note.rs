@@ -21,6 +21,8 @@ pub(super) enum NoteKind {
     UnknownKey,
     /// The configuration file has a known key in a place where it is not read.
     MisplacedKey,
+    /// `client-cert-auth` is set to true where it is not read. See [`crate::tls::demand`].
+    UnreadDemand,
     /// The note repeats the fatal startup error, and is logged after that error.
     Refusal,
     Other,

@@ -22,6 +22,9 @@ const SECRET_NAMES: [&str; 7] = [
 /// The beginning of the archive's key, which an operator may give in place of the key's file.
 const AGE_KEY: &str = "AGE-SECRET-KEY-";
 
+/// The beginning of the keys in the section that has a password.
+const LOGIN_SECTION: &str = "discovery-config.client.auth.";
+
 /// Redacts the result of loading the configuration, and the notes about it.
 pub(super) fn outcome(loaded: &mut Loaded, notes: &mut [Note]) {
     match loaded {
@@ -60,7 +63,9 @@ fn message(text: &str) -> String {
 /// An unknown key of the configuration file as it may be shown. `password:secret` is a single key in
 /// YAML, because no blank follows the colon.
 pub(super) fn key(key: &str) -> String {
-    match key.find([':', '=', ' ']) {
+    // Without quotes, a comma in `{password: a,b}` makes a key of the rest of the password.
+    let after_login = key.starts_with(LOGIN_SECTION).then_some(LOGIN_SECTION.len() - 1);
+    match after_login.or(key.find([':', '=', ' '])) {
         Some(end) => format!("{}***", &key[..=end]),
         None => key.to_owned(),
     }

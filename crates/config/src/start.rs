@@ -157,6 +157,7 @@ fn load_unredacted(
                 Err(anyhow!(error))
             }
             Ok(()) => {
+                tls::demand::note_hidden(&command_line, env, notes);
                 if config.check_config {
                     check::note_hidden(&config, &command_line, &env_file, notes);
                 }

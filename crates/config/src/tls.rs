@@ -1,5 +1,7 @@
 //! The TLS flags as options of `etch_tls`, for listeners and for connections to other members.
 
+pub(crate) mod demand;
+
 use std::collections::BTreeSet;
 
 use etch_os::logging::{Level, Logger};
@@ -95,12 +97,6 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
                 "ignored-flags" => ignored,
             );
         }
-    } else if peer.client_cert_auth && peer.trusted_ca_file.is_empty() && !peer.cert_file.is_empty()
-    {
-        log_warn!(
-            log,
-            "--peer-client-cert-auth without --peer-trusted-ca-file accepts certificates of every CA that the system trusts"
-        );
     }
     // Clients can have CA-issued certificates even if the member's certificate is self-signed, so
     // client certificates are still verified.
@@ -110,9 +106,10 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
             "--auto-tls does not turn off the check of client certificates, unlike in etcd; to accept clients without one, remove --client-cert-auth and --trusted-ca-file"
         );
     }
-    let has_client_tls = config.client_tls.auto || !client.cert_file.is_empty();
-    let trusts_system_cas = client.client_cert_auth && client.trusted_ca_file.is_empty();
-    if has_client_tls && trusts_system_cas {
+    if config.client_tls.is_self_signed()
+        && client.client_cert_auth
+        && client.trusted_ca_file.is_empty()
+    {
         log_warn!(
             log,
             "--client-cert-auth without --trusted-ca-file accepts certificates of every CA that the system trusts"

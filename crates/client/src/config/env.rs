@@ -199,6 +199,6 @@ mod tests {
     #[test]
     fn bad_values_are_named() {
         let error = config(&[("DIAL_TIMEOUT", "soon")]).expect_err("no duration");
-        assert_eq!(error.to_string(), "ETCDCTL_DIAL_TIMEOUT: \"soon\" makes no sense");
+        assert_eq!(error.to_string(), "ETCDCTL_DIAL_TIMEOUT has an invalid value");
     }
 }

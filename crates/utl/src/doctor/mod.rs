@@ -2,6 +2,7 @@
 //! a data directory or snapshot. `--repair` fixes some of them. Each group of checks has its own
 //! module.
 
+mod cert_demand;
 mod damage;
 mod data_dir;
 mod etch_only;
@@ -167,6 +168,7 @@ impl Doctor<'_> {
         let targets = self.targets(data.map(|data| data.version.minor));
         let mut out = Vec::new();
         flags::look(&self.settings, &targets, &mut out);
+        cert_demand::look(&self.settings, &targets, &mut out);
         etch_only::look(&self.settings, &targets, &mut out);
         self.settings.unit.look(&targets, &mut out);
         data_dir::look(&self.settings, input, self.path, &targets, &mut out);

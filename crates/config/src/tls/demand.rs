@@ -1,0 +1,151 @@
+//! Refuses a demand for client certificates that would have no effect.
+//!
+//! etcd starts with such settings. It then admits every client if it has not read the demand, and
+//! the certificates of all the system's CAs if no CA file is named.
+
+use anyhow::bail;
+use etch_os::logging::Level;
+use serde_json::json;
+
+use crate::note::{Note, NoteKind};
+use crate::parse::variable;
+use crate::{Config, Tls, Url};
+
+const OF_CLIENTS: &str = "client-cert-auth";
+const OF_PEERS: &str = "peer-client-cert-auth";
+
+/// Records that `flag` is set to true at a `place` where it is not read. Does nothing unless the
+/// flag demands certificates.
+pub(crate) fn note_unread(flag: &str, place: &str, notes: &mut Vec<Note>) {
+    if [OF_CLIENTS, OF_PEERS].contains(&flag) {
+        let fields = vec![("flag", json!(flag)), ("place", json!(place))];
+        let note = Note::new(Level::Debug, "ignored a demand for certificates", fields);
+        notes.push(Note { kind: NoteKind::UnreadDemand, ..note });
+    }
+}
+
+/// Records the demands in flags and variables, which a configuration file hides. `command_line`
+/// holds only the values from the command line.
+pub(crate) fn note_hidden(command_line: &Config, env: &[(String, String)], notes: &mut Vec<Note>) {
+    for (flag, tls) in [(OF_CLIENTS, &command_line.client_tls), (OF_PEERS, &command_line.peer_tls)]
+    {
+        let name = variable(flag);
+        let is_on = |(key, value): &(String, String)| {
+            *key == name && etch_gotext::parse_bool(value).is_ok_and(|is_on| is_on)
+        };
+        if tls.options.client_cert_auth {
+            note_unread(flag, &format!("--{flag} beside a configuration file"), notes);
+        } else if env.iter().any(is_on) {
+            note_unread(flag, &format!("{name} beside a configuration file"), notes);
+        }
+    }
+}
+
+/// Fails if certificates are demanded for a TLS port, but no CA is named for them.
+pub(crate) fn check(config: &Config, notes: &[Note]) -> anyhow::Result<()> {
+    if config.client_side_urls().any(Url::is_tls) {
+        check_side(&config.client_tls, "client", OF_CLIENTS, notes)?;
+    }
+    // A replica has no peer port.
+    if config.replica_of.is_empty() && config.listen_peer_urls.iter().any(Url::is_tls) {
+        check_side(&config.peer_tls, "peer", OF_PEERS, notes)?;
+    }
+    Ok(())
+}
+
+fn check_side(tls: &Tls, side: &str, flag: &str, notes: &[Note]) -> anyhow::Result<()> {
+    if tls.is_self_signed() || !tls.options.trusted_ca_file.is_empty() {
+        return Ok(());
+    }
+    if tls.options.client_cert_auth {
+        let ca_flag = flag.replace(OF_CLIENTS, "trusted-ca-file");
+        bail!(
+            "--{flag} without --{ca_flag} would admit the certificates of every CA that the system trusts; \
+             name your CA's file, or the system's bundle if you want those CAs"
+        );
+    }
+    let mut unread = notes.iter().filter(|note| note.kind == NoteKind::UnreadDemand);
+    if let Some(note) = unread.find(|note| note.text("flag") == flag) {
+        bail!(
+            "{} has no effect, so the {side} port would ask for no certificate; put client-cert-auth and \
+             trusted-ca-file into the section {side}-transport-security, or remove the setting",
+            note.text("place")
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::loaded::Loaded;
+    use crate::tests::run;
+
+    const CLIENT: &str =
+        "listen-client-urls: https://127.0.0.1:1\nadvertise-client-urls: https://127.0.0.1:1\n";
+    const PEER: &str = "listen-peer-urls: https://127.0.0.1:1\n";
+
+    /// Returns the refusal of a start with this file, and with a flag or a variable beside it.
+    fn refusal(text: &str, beside: &str) -> Option<String> {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, text).expect("written");
+        let mut args = vec!["--config-file", file.path().to_str().expect("UTF-8")];
+        args.extend(beside.starts_with('-').then_some(beside));
+        let env = Vec::from_iter(beside.split_once('=').filter(|_| beside.starts_with("ETCD")));
+        match run(&args, &env).0 {
+            Loaded::Serve(..) => None,
+            Loaded::Refuse(why) => {
+                args.push("--check-config");
+                let checked = run(&args, &env).0;
+                assert!(matches!(checked, Loaded::Complain(text, 1) if text.contains(&why)));
+                Some(why)
+            }
+            other => panic!("{text}: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_demand_needs_a_ca_unless_the_side_has_no_tls_or_automatic_tls() {
+        for (side, urls, flag) in
+            [("client", CLIENT, "client-cert-auth"), ("peer", PEER, "peer-client-cert-auth")]
+        {
+            let name = crate::parse::variable(flag);
+            for (top, inner, beside, cause) in [
+                ("", "client-cert-auth: true", String::new(), "every CA"),
+                (&*format!("{flag}: true\n"), "", String::new(), ":1: "),
+                ("", "", format!("--{flag}"), "beside a configuration file"),
+                ("", "client-cert-auth: false", format!("{name}=true"), name.as_str()),
+            ] {
+                let file = |urls: &str, keys: &str| {
+                    format!("{top}{urls}{side}-transport-security: {{{keys}, {inner}}}")
+                };
+                let files = "cert-file: c, key-file: k";
+                let why = refusal(&file(urls, files), &beside).expect(cause);
+                assert!(
+                    why.contains(cause) && why.contains(flag.trim_start_matches("peer-")),
+                    "{why}"
+                );
+                assert!(
+                    refusal(&file(urls, &format!("{files}, auto-tls: true")), &beside).is_some()
+                );
+                for legitimate in [
+                    file(urls, &format!("{files}, trusted-ca-file: ca")),
+                    file(urls, "auto-tls: true"),
+                    file("", files),
+                ] {
+                    assert_eq!(refusal(&legitimate, &beside), None, "{legitimate}");
+                }
+            }
+            let file = format!(
+                "{flag}: false\n{urls}{side}-transport-security: {{cert-file: c, key-file: k}}"
+            );
+            assert_eq!(refusal(&file, &format!("--{flag}=false")), None);
+            assert_eq!(refusal(&file, &format!("{name}=false")), None);
+        }
+    }
+
+    #[test]
+    fn a_demand_for_one_side_does_not_concern_the_other() {
+        let file = format!("{PEER}peer-transport-security: {{cert-file: c, key-file: k}}");
+        assert_eq!(refusal(&file, "--client-cert-auth"), None);
+    }
+}
