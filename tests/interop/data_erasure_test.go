@@ -203,7 +203,7 @@ func TestRemovedValuesOfEtcdAreInNoCopy(t *testing.T) {
 	demandCleanDownload(t, s)
 }
 
-// TestRemovedValuesAreErasedByDefrag: the files come from etcd and from etch, and each program erases both.
+// TestRemovedValuesAreErasedByDefrag: etch erases them as etcd does, also in a file that etcd has written.
 func TestRemovedValuesAreErasedByDefrag(t *testing.T) {
 	t.Parallel()
 	for _, row := range []struct{ writer, eraser string }{{"etcd", "etcd"}, {"etch", "etch"}, {"etcd", "etch"}, {"etch", "offline"}} {
@@ -213,6 +213,12 @@ func TestRemovedValuesAreErasedByDefrag(t *testing.T) {
 			client := newClient(t, s)
 			writeMarked(t, client)
 			removeMarked(t, client, clientv3.WithCompactPhysical())
+			ok[*clientv3.DefragmentResponse](t)(client.Defragment(timeout(), s.own()))
+			// These few pages are not worth shrinking the file, so no moved page overwrites them.
+			for _, value := range []string{strings.Repeat("REMOVED-late ", 5000), strings.Repeat("k", 100_000)} {
+				revision := putAll(t, client, "kept/0="+value)
+				ok[*clientv3.CompactResponse](t)(client.Compact(timeout(), revision, clientv3.WithCompactPhysical()))
+			}
 			if row.eraser != row.writer {
 				s.Stop(t, syscall.SIGTERM)
 			}
