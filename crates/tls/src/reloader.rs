@@ -11,13 +11,14 @@ use tokio::sync::oneshot;
 /// How long a caller waits for a read. After a read has taken this long, no caller waits any more.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A value that a background thread reads from files. The thread ends after the value is dropped. It
-/// is never joined, because it may wait for a file system for ever.
+/// A value that a background thread reads from files. Dropping the value ends the thread, and waits
+/// for that unless the thread hangs in a read.
 pub struct Reloader<T> {
     state: Arc<Mutex<State<T>>>,
     /// The thread drops each sender after a read that began later than the request. Requests stop
     /// while a read hangs, which bounds the queue. `None` if the value has no files.
     requests: Option<mpsc::Sender<oneshot::Sender<()>>>,
+    thread: Option<thread::JoinHandle<()>>,
 }
 
 struct State<T> {
@@ -33,7 +34,8 @@ fn lock<T>(state: &Mutex<State<T>>) -> MutexGuard<'_, State<T>> {
 impl<T: Clone + Send + 'static> Reloader<T> {
     /// Creates a value that never changes, without a thread.
     pub fn constant(latest: T) -> Self {
-        Self { state: Arc::new(Mutex::new(State { latest, reading_since: None })), requests: None }
+        let state = Arc::new(Mutex::new(State { latest, reading_since: None }));
+        Self { state, requests: None, thread: None }
     }
 
     /// Starts with the value `first`. The thread calls `read` for [`Reloader::fresh`], and also after
@@ -47,7 +49,8 @@ impl<T: Clone + Send + 'static> Reloader<T> {
         mut read: impl FnMut() -> T + Send + 'static,
     ) -> anyhow::Result<Self> {
         let (requests, queue) = mpsc::channel();
-        let reloader = Self { requests: Some(requests), ..Self::constant(first) };
+        let mut reloader = Self::constant(first);
+        reloader.requests = Some(requests);
         let state = Arc::clone(&reloader.state);
         let run = move || {
             loop {
@@ -62,7 +65,7 @@ impl<T: Clone + Send + 'static> Reloader<T> {
             }
         };
         let started = thread::Builder::new().name("reload".into()).spawn(run);
-        started.map_err(|why| anyhow!("cannot start a thread: {why}"))?;
+        reloader.thread = Some(started.map_err(|why| anyhow!("cannot start a thread: {why}"))?);
         Ok(reloader)
     }
 
@@ -82,10 +85,27 @@ impl<T: Clone + Send + 'static> Reloader<T> {
         }
         self.latest()
     }
+}
 
+impl<T> Reloader<T> {
     /// Returns whether the running read has taken longer than 1 s.
     pub fn hangs(&self) -> bool {
         lock(&self.state).reading_since.is_some_and(|since| since.elapsed() >= READ_TIMEOUT)
+    }
+}
+
+impl<T> Drop for Reloader<T> {
+    fn drop(&mut self) {
+        self.requests = None;
+        let Some(thread) = self.thread.take() else { return };
+        // An embedded server must leave no thread behind, but a join has no timeout.
+        while !thread.is_finished() {
+            if self.hangs() {
+                return;
+            }
+            thread::sleep(Duration::from_micros(200));
+        }
+        let _ = thread.join();
     }
 }
 
@@ -116,5 +136,13 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(!reloader.hangs());
+    }
+
+    #[test]
+    fn the_thread_has_ended_after_a_drop() {
+        let held = Arc::new(());
+        let own = Arc::clone(&held);
+        drop(Reloader::start(0, None, move || Arc::strong_count(&own)).expect("a thread"));
+        assert_eq!(Arc::strong_count(&held), 1);
     }
 }
