@@ -1,6 +1,7 @@
 package interop
 
-// The streams of a deleted user end, even if a user of the same name is added at once. etcd never ends them.
+// The streams of a user end with a new password, and with a deletion even if a user of the same name is added at once.
+// etcd never ends them.
 
 import (
 	"errors"
@@ -166,30 +167,23 @@ func TestDeletedUsersStreamsEnd(t *testing.T) {
 			admin.release("ann")
 			admin.replace("bob", "bob")
 			admin.must(t, admin.root(), "Auth/UserChangePassword", &pb.AuthUserChangePasswordRequest{Name: "dan", Password: "new"})
-			// Nothing is written for bob, whose streams end all the same.
-			for user, streams := range map[string]userStreams{"ann": ann, "bob": bob} {
+			if a.token == "jwt" {
+				// The same password is no change. It ends simple tokens, as in etcd.
+				admin.must(t, admin.root(), "Auth/UserChangePassword", &pb.AuthUserChangePasswordRequest{Name: "cat", Password: "cat"})
+			}
+			// Nothing is written for bob and dan, whose streams end all the same.
+			for user, streams := range map[string]userStreams{"ann": ann, "bob": bob, "dan": dan} {
 				for kind := range streams {
 					err := streams.result(t, kind)
 					if err == nil {
-						t.Errorf("the %s of the deleted user %s goes on", kind, user)
+						t.Errorf("the %s of the changed user %s goes on", kind, user)
 					} else if strings.HasSuffix(kind, "watch") && status.Code(err) != codes.Unavailable {
 						t.Errorf("the %s of %s ends with %v", kind, user, err)
 					}
 				}
 			}
-			if a.way == "proxy" {
-				// The proxy catches up with a new watch, which needs a token that is still valid.
-				delete(dan, "stalled watch")
-				if a.token == "jwt" {
-					delete(cat, "stalled watch")
-				}
-			}
 			admin.release("cat")
 			cat.goOn(t)
-			// As in etcd, a new password only keeps a waiter from getting the lock.
-			admin.release("dan")
-			delete(dan, "lock")
-			dan.goOn(t)
 		})
 	}
 }

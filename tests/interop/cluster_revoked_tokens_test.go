@@ -88,11 +88,14 @@ func TestRevokedTokenOnAMemberThatIsBehind(t *testing.T) {
 						if strings.Contains(got, "leader changed") || strings.Contains(got, "timed out") {
 							got = behind.begin(t, token, read.path, read.request)()
 						}
-						// Until it expires, a signed token is enough for what any user may do.
-						if got == "ok" && !(kind == "jwt" && strings.HasSuffix(read.path, "MemberList")) {
+						// In etcd, a signed token is enough for what any user may do until it expires.
+						isStricter := kind == "jwt" && strings.HasSuffix(read.path, "MemberList")
+						if got == "ok" && !(isStricter && behind.Program == "etcd") {
 							t.Errorf("%s answers %s after %s", behind.Program, read.path, revoke)
 						}
-						answers[member] += fmt.Sprintln(read.path, got)
+						if !isStricter {
+							answers[member] += fmt.Sprintln(read.path, got)
+						}
 					}
 				}
 				if answers[1] != answers[2] {

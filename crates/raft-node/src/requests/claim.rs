@@ -18,6 +18,17 @@ pub struct Claim {
     identified_at: Option<u64>,
 }
 
+/// What this member knows of the password with which a caller has got its token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Password {
+    /// The password is still the user's. This also stands for a caller without a signed token.
+    Current,
+    /// The token is older than the member's knowledge of the password, as after a restart.
+    Unknown,
+    /// The user has a new password, or was deleted.
+    Revoked,
+}
+
 impl Claim {
     /// A caller that was identified while auth was on, at this auth revision. A signed token has
     /// its own auth revision, which may be older.
@@ -62,6 +73,19 @@ impl Claim {
         !view.user(&caller.username).is_some_and(|user| user.had_password_at(caller.revision))
     }
 
+    /// Whether the user still exists, and may have been given another password since it was identified.
+    pub fn has_old_password(&self, auth: &Auth) -> bool {
+        let Ok(Some(caller)) = &self.user else { return false };
+        let view = auth.view();
+        view.user(&caller.username).is_some_and(|user| !user.had_password_at(caller.revision))
+    }
+
+    /// The caller, if it has a signed token from before the last change of users or roles.
+    fn outdated(&self) -> Option<&AuthInfo> {
+        let caller = self.user.as_ref().ok()?.as_ref()?;
+        (caller.revision < self.identified_at?).then_some(caller)
+    }
+
     /// The user, if there is one.
     pub fn user(&self) -> Result<Option<&AuthInfo>, Error> {
         self.user.as_ref().map(Option::as_ref).map_err(|error| *error)
@@ -69,12 +93,46 @@ impl Claim {
 }
 
 impl Frontend<'_> {
-    /// Fails if auth is enabled and the caller is not an authenticated user.
+    fn password_of(&self, claim: &Claim) -> Password {
+        let Some(caller) = claim.outdated() else { return Password::Current };
+        match self.auth.hold(&mut self.permissions.borrow_mut()).user(&caller.username) {
+            Some(user) if user.had_password_at(caller.revision) => Password::Current,
+            Some(user) if !user.existed_at(caller.revision) => Password::Unknown,
+            _ => Password::Revoked,
+        }
+    }
+
+    /// Fails if auth is enabled and the caller is not an authenticated user. A signed token is
+    /// refused only if its password is known to be revoked.
     pub fn require_user(&self, claim: &Claim) -> Result<(), Error> {
-        if !self.auth.is_enabled() || claim.user()?.is_some() {
+        if !self.auth.is_enabled() {
             return Ok(());
         }
-        Err(Error::UserEmpty)
+        claim.user()?.ok_or(Error::UserEmpty)?;
+        match self.password_of(claim) {
+            Password::Current | Password::Unknown => Ok(()),
+            Password::Revoked => Err(Error::InvalidAuthToken),
+        }
+    }
+
+    /// Fails if the caller's signed token may be from before a change of its user's password. Apply
+    /// accepts such a token from an administrator, as etcd does, so this check precedes the proposal.
+    pub fn require_current_password(&self, claim: &Claim) -> Result<(), Error> {
+        if !self.auth.is_enabled() || self.password_of(claim) == Password::Current {
+            return Ok(());
+        }
+        Err(Error::InvalidAuthToken)
+    }
+
+    /// Gives a signed token the current permissions of its user, if the user's password is still the
+    /// same. This is for requests that continue a stream, which a change of other users must not end.
+    pub fn continued(&self, claim: &Claim) -> Claim {
+        match (claim.outdated(), claim.identified_at) {
+            (Some(caller), Some(revision)) if self.password_of(claim) == Password::Current => {
+                Claim::new(Ok(Some(AuthInfo { revision, ..caller.clone() })), revision)
+            }
+            _ => claim.clone(),
+        }
     }
 
     /// Requires the role `root`.
@@ -82,8 +140,19 @@ impl Frontend<'_> {
         self.require(claim, View::check_admin)
     }
 
-    /// Requires that `check` passes with the current permissions.
+    /// Requires that `check` passes with the current permissions, and that the caller's password is current.
     pub fn require(
+        &self,
+        claim: &Claim,
+        check: impl FnOnce(&View, Who<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        // The permissions come first, so that a request that etcd refuses gets etcd's error.
+        self.require_permission(claim, check)?;
+        self.require_current_password(claim)
+    }
+
+    /// Requires that `check` passes with the current permissions.
+    pub(super) fn require_permission(
         &self,
         claim: &Claim,
         check: impl FnOnce(&View, Who<'_>) -> Result<(), Error>,

@@ -66,7 +66,9 @@ impl Frontend<'_> {
     /// the response: with a later one, a lease that is revoked meanwhile would seem to have outlived its revocation.
     pub fn check_renewal(&self, claim: &Claim, id: i64) -> Result<i64, Error> {
         self.require_user(claim)?;
-        self.require(claim, |view, who| view.check_lease_writes(who, self.lessor, id))?;
+        // A lease must not end because of a change for another user, or because a member has restarted.
+        let claim = self.continued(claim);
+        self.require_permission(&claim, |view, who| view.check_lease_writes(who, self.lessor, id))?;
         Ok(self.store.revision())
     }
 

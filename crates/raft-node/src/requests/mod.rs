@@ -155,6 +155,7 @@ impl Frontend<'_> {
                 let request: pb::LeaseRevokeRequest = decode(&message)?;
                 note_lease(subject, request.id);
                 self.require_user(claim)?;
+                self.require_current_password(claim)?;
                 propose(claim, RequestKind::LeaseRevoke, canonical(&request, message))
             }
             Method::LeaseTimeToLive => self.begin_time_to_live(claim, &message, subject),

@@ -396,7 +396,7 @@ fn only_a_new_password_or_the_deletion_of_its_user_revokes_a_claim() {
     served.change(RequestKind::AuthUserChangePassword, &change);
     let second = served.user("bob");
     assert!(first.may_be_revoked(&auth) && !second.may_be_revoked(&auth));
-    assert!(first.renewed(&auth).user().is_ok(), "a watch outlives the password");
+    assert!(first.has_old_password(&auth) && !second.has_old_password(&auth));
     served.change(RequestKind::AuthUserDelete, &pb::AuthUserDeleteRequest { name: "bob".into() });
     assert!(second.may_be_revoked(&auth));
     served.change(RequestKind::AuthUserAdd, &add);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bcrypt::Version;
+use bcrypt::{HashParts, Version};
 use etch_member::background::BackgroundPool;
 use etch_member::thread_group::ThreadGroup;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -97,10 +97,23 @@ impl Passwords {
 
     /// The hash of a password in Base64, as in a raft entry.
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
+        self.rehash(password, Vec::new()).await
+    }
+
+    /// Like [`Passwords::hash`], but returns the hash `old` if it has the same password and the same cost. A new
+    /// hash ends the user's streams, which a tool that sets the same password at each run does not intend.
+    pub async fn rehash(&self, password: String, old: Vec<u8>) -> Result<String, PasswordError> {
         Self::check_length(&password)?;
         let _place = self.places.try_acquire().map_err(|_| PasswordError::Busy)?;
         let cost = self.cost;
-        self.run_on_pool(move || hash(&password, cost).map(|hash| STANDARD.encode(hash))).await?
+        let work = move || {
+            let text = std::str::from_utf8(&old).unwrap_or_default();
+            let is_same = text.parse().is_ok_and(|parts: HashParts| parts.get_cost() == cost)
+                && bcrypt::verify(&password, text).unwrap_or(false);
+            let hashed = if is_same { old } else { hash(&password, cost)? };
+            Ok(STANDARD.encode(hashed))
+        };
+        self.run_on_pool(work).await?
     }
 
     /// Whether the password matches the hash. `hashed` is `None` for an unknown user, which takes as long as a wrong

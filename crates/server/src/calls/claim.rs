@@ -36,17 +36,21 @@ pub fn update(net: &NetThreadState, call: &CallInfo, claim: &mut Claim) {
     }
 }
 
-/// Gives the caller its current permissions without checking its token again: for running watchers, which outlive their
-/// token as in etcd.
+/// Gives the caller of a running call its current permissions. The call outlives the expiry of its token, as in etcd,
+/// but not the user's password: after a change, the caller is identified again, which only a certificate survives.
 pub fn renew(net: &NetThreadState, call: &CallInfo, claim: &mut Claim) {
     let auth = &net.member.auth;
-    if !claim.is_newest(auth) {
-        *claim = match claim.user() {
-            Ok(Some(_)) => claim.renewed(auth),
-            // The caller may have sent a token or a certificate while auth was disabled.
-            Ok(None) | Err(_) => of(net, call),
-        };
+    if claim.is_newest(auth) {
+        return;
     }
+    // Renew first, so that a concurrent change of the password makes the claim stale.
+    let renewed = claim.renewed(auth);
+    *claim = match (claim.user(), renewed.user()) {
+        (Ok(Some(_)), Err(_)) => renewed,
+        (Ok(Some(_)), Ok(_)) if !claim.has_old_password(auth) => renewed,
+        // A caller without a user may have sent a token or a certificate while auth was disabled.
+        _ => of(net, call),
+    };
 }
 
 /// Whether the call has a simple token whose log index this member has not applied yet, as when another member has just

@@ -47,13 +47,12 @@ pub async fn call(
     message: &Bytes,
 ) -> Result<Reply, Status> {
     let (kind, body, subject) = prepare(net, method, claim, message).await?;
-    // Check the token again: hashing a password is slow, and apply does not check whether an
-    // administrator's token is stale.
-    let mut current = claim.clone();
-    claim::update(net, info, &mut current);
-    let outcome = match kind {
-        RequestKind::AuthRoleGrantPermission => grant(net, &current, decode(&body)?).await,
-        _ => net.member.propose_as(&current, kind, body).await,
+    let outcome = match confirmed(net, kind, claim, info).await {
+        Ok(current) if kind == RequestKind::AuthRoleGrantPermission => {
+            grant(net, &current, decode(&body)?).await
+        }
+        Ok(current) => net.member.propose_as(&current, kind, body).await,
+        Err(error) => Err(error),
     };
     if let Some(subject) = subject {
         audit(net, info, claim, method, &subject, outcome.as_ref().err().copied());
@@ -65,6 +64,26 @@ pub async fn call(
         }
         _ => error.into(),
     })
+}
+
+/// Checks the caller's token right before the proposal, because apply accepts any token of an administrator. The
+/// member catches up first, so that it knows of every password that was changed before this call.
+async fn confirmed(
+    net: &NetThreadState,
+    kind: RequestKind,
+    claim: &Claim,
+    info: &CallInfo,
+) -> Result<Claim, Error> {
+    let is_status = kind == RequestKind::AuthStatus;
+    if !is_status && claim.user()?.is_some() {
+        net.member.linearize().await?;
+    }
+    let mut current = claim.clone();
+    claim::update(net, info, &mut current);
+    if !is_status {
+        net.frontend().require_current_password(&current)?;
+    }
+    Ok(current)
 }
 
 /// Proposes the entries that give a role a permission in place of its old one on that range.
@@ -252,8 +271,9 @@ async fn change_password(
     Passwords::check_length(&password).map_err(|e| refused(&e))?;
     require_admin(net, claim).await?;
     if !password.is_empty() {
-        let passwords = &net.shared.guard.passwords;
-        request.hashed_password = passwords.hash(password).await.map_err(|e| refused(&e))?;
+        let old = net.member.auth.view().user(&request.name).map(|u| u.password_hash().to_vec());
+        let hash = net.shared.guard.passwords.rehash(password, old.unwrap_or_default());
+        request.hashed_password = hash.await.map_err(|e| refused(&e))?;
     }
     Ok((request.encode_to_vec().into(), request.name))
 }

@@ -116,7 +116,8 @@ impl Caller {
         renewed
     }
 
-    /// Fails if the caller's user was deleted, even if a new user has the same name.
+    /// Fails if the caller's user was deleted, even if a new user has the same name. Also fails if
+    /// the caller has logged in with a password that has changed since.
     fn check_user(&self) -> Result<(), Failure> {
         let auth = &self.net.member.auth;
         if !auth.is_enabled() || self.first.is_newest(auth) {
@@ -125,16 +126,23 @@ impl Caller {
         let Ok(Some(caller)) = self.first.user() else { return Ok(()) };
         let view = auth.view();
         let user = view.user(&caller.username);
-        if user.is_some_and(|user| user.existed_at(caller.revision)) {
+        if user.is_some_and(|user| user.had_password_at(caller.revision)) {
+            return Ok(());
+        }
+        let is_same_user = user.is_some_and(|user| user.existed_at(caller.revision));
+        let current = claim::of(&self.net, &self.info);
+        // A certificate does not depend on the password.
+        if is_same_user && self.net.frontend().require_user(&current).is_ok() {
             return Ok(());
         }
         // Report the error that the token gets now, because clients recognize it and log in again.
-        let current = claim::of(&self.net, &self.info);
         let error = self.net.frontend().check_unchanged(&current).err();
         let error = error.unwrap_or(Error::PermissionDenied);
         Err(match user {
-            Some(_) => Failure::Refused(Status::new(Code::Unavailable, error.message())),
-            None => Failure::Other(error.into()),
+            Some(_) if !is_same_user => {
+                Failure::Refused(Status::new(Code::Unavailable, error.message()))
+            }
+            _ => Failure::Other(error.into()),
         })
     }
 
@@ -429,7 +437,7 @@ impl<'c> LocalWatch<'c> {
         Ok(())
     }
 
-    /// Waits for the next responses. Fails once the caller's user is deleted.
+    /// Waits for the next responses. Fails once the caller's user is deleted or has a new password.
     pub async fn next(&mut self) -> Result<Vec<pb::WatchResponse>, Failure> {
         let member = &self.registration.net.member;
         loop {

@@ -97,7 +97,8 @@ async fn send(
 ) -> Result<(), Status> {
     let (_, len) = messages.single(decode_streamed::<pb::SnapshotRequest>).await?;
     call.received(len);
-    net.frontend().require_admin(&call.claim())?;
+    let mut claim = call.claim();
+    net.frontend().require_admin(&claim)?;
     // Commit first, so that the snapshot contains every acknowledged write.
     net.member.commit_everything().await?;
     let version =
@@ -122,6 +123,11 @@ async fn send(
         let (pieces, back) =
             net.shared.snapshots.reading.run(read).await.map_err(|e| internal(&e))?;
         reader = back;
+        // The download ends if its user is deleted or gets a new password.
+        if claim.may_be_revoked(&net.member.auth) {
+            claim = call.claim();
+            net.frontend().require_admin(&claim)?;
+        }
         for piece in pieces.map_err(|e| internal(&e))? {
             let len = piece.len();
             let sending = sender.send(piece);

@@ -342,7 +342,12 @@ fn handle(
                 is_probe && KeyRange::new(create.key.clone(), create.range_end.clone()).is_empty();
             let kind = if is_probe { PermitKind::Guards } else { PermitKind::Watchers };
             let began = call.begin_request().filter(|_| !is_free);
-            let claim = call.claim();
+            let mut claim = call.claim();
+            if Metadata::of(&call.info).by_proxy && !is_probe {
+                // A probe has admitted the client. The proxy creates its watches again at other times,
+                // for example with another token when the user of a shared watch loses access.
+                claim = net.frontend().continued(&claim);
+            }
             let check =
                 |view: &View, who: Who<'_>| view.check_watch(who, &create.key, &create.range_end);
             let permission = net.frontend().require(&claim, check);
@@ -403,9 +408,9 @@ impl Authorization {
         }
     }
 
-    /// Returns an error if the stream must end, because its user may no longer read the range of a watcher. On a stream
-    /// of the gRPC proxy, only that watcher ends. etcd checks permissions only when a watcher is created. No event read
-    /// after the change is sent, because `out` is collected before the auth generation is read.
+    /// Returns an error if the stream must end, because its user has a new password or may no longer read the range of
+    /// a watcher. On a stream of the gRPC proxy, only that watcher ends. etcd checks permissions only when a watcher is
+    /// created. No event read after the change is sent, because `out` is collected before the auth generation is read.
     fn recheck(
         &mut self,
         net: &NetThreadState,
