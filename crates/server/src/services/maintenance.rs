@@ -253,6 +253,8 @@ pub async fn downgrade(net: &Rc<NetThreadState>, message: &Bytes) -> Result<Repl
             set_downgrade(net, true, target.to_string()).await?;
         }
         DowngradeAction::Cancel => {
+            // This member may not have applied the downgrade yet.
+            net.member.linearize().await?;
             if net.member.members().downgrade().enabled {
                 set_downgrade(net, false, String::new()).await?;
             }
