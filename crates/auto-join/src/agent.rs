@@ -233,13 +233,9 @@ pub(crate) struct Wait {
 impl Wait {
     /// Creates the reason for a process that is only waiting for the operator to run `cluster
     /// init`.
-    pub fn for_init(has_password_file: bool) -> Self {
+    pub fn for_init() -> Self {
         let kind = ReasonKind::AwaitsInit;
-        let mut reason = kind.prefix().to_owned();
-        if has_password_file {
-            reason += "; add --enable-auth to turn authentication on";
-        }
-        Self { reason, kind, is_denied: false }
+        Self { reason: kind.prefix().to_owned(), kind, is_denied: false }
     }
 
     /// Describes a failed call to the cluster as "the member cannot `what`", followed by the error.

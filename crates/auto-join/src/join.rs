@@ -315,7 +315,7 @@ impl<M: Machine> Agent<'_, M> {
 fn no_cluster(survey: &Survey, is_observer: bool) -> Wait {
     match crate::check_may_create(survey) {
         _ if is_observer => "no listed member runs in a cluster".into(),
-        Ok(_) => Wait::for_init(survey.has_password_file()),
+        Ok(_) => Wait::for_init(),
         Err(why) => format!("no running cluster answers: {why}").into(),
     }
 }

@@ -14,12 +14,12 @@ pub fn program(name: &'static str) -> Program {
     program.root.children.push(etch_ctl::backup::command(backup));
     for command in &mut program.root.children {
         match command.name() {
-            "snapshot" => {
-                command.children.extend(etch_utl::snapshot_commands().into_iter().map(|mut old| {
+            "snapshot" => command.children.extend(
+                etch_utl::snapshot_commands(is_shown).into_iter().map(|mut old| {
                     old.hidden = !is_shown;
                     old
-                }))
-            }
+                }),
+            ),
             "defrag" => {
                 let help = "Optional. If present, defragments a data directory not in use by etcd.";
                 let flag = Flag::text("data-dir", "", help);

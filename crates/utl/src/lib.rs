@@ -58,7 +58,7 @@ pub fn program(name: &'static str) -> Program {
     let snapshot = Command::parent(
         "snapshot <subcommand>",
         "Manages etcd node snapshots",
-        vec![restore::command(name != "etcdutl"), status::command()],
+        snapshot_commands(name != "etcdutl"),
     );
     let mut ours = vec![
         bump_amount::command(),
@@ -105,9 +105,10 @@ pub fn run(name: &'static str, words: &[String]) -> u8 {
     etch_cli::run(program(name), words, &mut Streams { out: &mut out, err: &mut err })
 }
 
-/// `snapshot status` and `snapshot restore` as etcdctl had them before 3.6, for `etchctl`.
-pub fn snapshot_commands() -> Vec<Command> {
-    vec![restore::command(true), status::command()]
+/// `snapshot status` and `snapshot restore` as etcdctl had them before 3.6, for `etchctl`. `is_own`
+/// is false under the names of etcd's tools.
+pub fn snapshot_commands(is_own: bool) -> Vec<Command> {
+    vec![restore::command(is_own), status::command()]
 }
 
 /// Returns the v2-to-v3 `migrate` command that etcdctl had before 3.5, for `etchctl`. It is
