@@ -1,11 +1,13 @@
 package interop
 
-// What `snapshot restore` does beyond etcd's tool: it raises the revision, and loses no write in a log.
+// What `snapshot restore` does beyond etcd's tool: it raises the revision, and loses no write in a log. Also the start
+// of a restored member that has --wal-dir.
 
 import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -88,5 +90,45 @@ func TestRestoreOfABareDatabaseLosesNoWrite(t *testing.T) {
 	hasParts(t, "salvage", utl(tool, ".", "salvage", s.Dir, salvaged), "exit status 0")
 	if keys := keysInSnapshot(t, salvaged); keys["key"] != "new" {
 		t.Errorf("the salvaged file has %v", keys)
+	}
+}
+
+// TestSharedLogIsRefused: two servers have different data directories, and the same --wal-dir.
+func TestSharedLogIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, pair := range [][2]string{{"etcd", "etch"}, {"etch", "etcd"}, {"etch", "etch"}} {
+		log := "--wal-dir=" + filepath.Join(t.TempDir(), "log")
+		first, second := startServer(t, pair[0], log), newServer(t, pair[1], log)
+		putValue(t, newClient(t, first), "key", "1")
+		second.Launch(t)
+		if second.awaitReady() == nil || !strings.Contains(second.Log.String(), "lock") {
+			t.Fatalf("%s runs on the log of %s\n%s", pair[1], pair[0], second.Log.Tail())
+		}
+		first.Restart(t, syscall.SIGTERM)
+		readsValue(t, newClient(t, first), "key", "1")
+	}
+}
+
+// TestOldLogDoesNotUndoARestore: in the second round, the old log begins exactly like the restored log.
+func TestOldLogDoesNotUndoARestore(t *testing.T) {
+	t.Parallel()
+	log := filepath.Join(t.TempDir(), "log")
+	s, client := etch(t, "--wal-dir="+log)
+	putValue(t, client, "key", "saved")
+	backup, restored := savedSnapshot(t, client), filepath.Join(s.Dir, "member", "wal")
+	for _, tool := range []string{programs["etcdutl"], programs["etcdutl"], linkTo(t, "etchutl")} {
+		putValue(t, newClient(t, s), "key", "mistake")
+		s.Stop(t, syscall.SIGTERM)
+		hasParts(t, "the restore", restoreServer(t, s, tool, backup), "exit status 0")
+		advice := strings.ToLower("move the files of " + restored)
+		refuses(t, s, advice)
+		hasParts(t, "doctor", utl(asEtcdutl(t), ".", "doctor", s.Dir, "--wal-dir="+log), "restored without --wal-dir", "exit status 3")
+
+		// A copy of the restored log is as good as the log itself, also at the next start.
+		fine(t, os.RemoveAll(log))
+		fine(t, os.CopyFS(log, os.DirFS(restored)))
+		s.Start(t)
+		readsValue(t, newClient(t, s), "key", "saved")
+		s.Restart(t, syscall.SIGTERM)
 	}
 }

@@ -114,6 +114,11 @@ pub trait File: Send + Sync {
     fn try_lock_shared(&self) -> io::Result<bool> {
         self.try_lock()
     }
+    /// Like [`File::try_lock`], but takes the kind of lock that etcd takes on a WAL segment. The file
+    /// must be open for writing.
+    fn try_lock_segment(&self) -> io::Result<bool> {
+        self.try_lock()
+    }
     /// Maps the first `len` bytes read-only. Later writes may or may not be visible, so the caller
     /// must read only bytes written before this call. The caller must not truncate a part of the
     /// file that is still read through a mapping.

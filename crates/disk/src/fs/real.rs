@@ -1,4 +1,4 @@
-//! The real file system: files of the operating system, locked by `flock`, made durable by `fdatasync`; on macOS
+//! The real file system: files of the operating system, locked as etcd locks them, made durable by `fdatasync`; on macOS
 //! the standard library uses `F_FULLFSYNC` instead, which also flushes the drive's cache.
 //!
 //! A failed write or sync is returned to the caller, and must not be retried.
@@ -264,6 +264,34 @@ impl File for RealFile {
 
     fn try_lock_shared(&self) -> io::Result<bool> {
         is_locked(self.file.try_lock_shared())
+    }
+
+    /// Takes an open file description lock, which Linux keeps apart from `flock`. Taking both would
+    /// fail on NFS, where they conflict.
+    #[cfg(target_os = "linux")]
+    #[allow(unsafe_code, reason = "rustix does not have this lock")]
+    fn try_lock_segment(&self) -> io::Result<bool> {
+        use std::os::fd::AsRawFd as _;
+
+        // The length 0 selects the whole file.
+        let lock = libc::flock {
+            l_type: libc::F_WRLCK as libc::c_short,
+            l_whence: libc::SEEK_SET as libc::c_short,
+            l_start: 0,
+            l_len: 0,
+            l_pid: 0,
+        };
+        // SAFETY: the call only reads `lock`, and the descriptor is open as long as `self` lives.
+        if unsafe { libc::fcntl(self.file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) } == 0 {
+            return Ok(true);
+        }
+        let error = io::Error::last_os_error();
+        match error.raw_os_error() {
+            Some(libc::EAGAIN | libc::EACCES) => Ok(false),
+            // The kernel or the sandbox lacks this lock. etcd then uses `flock` too.
+            Some(libc::EINVAL) => self.try_lock(),
+            _ => Err(error),
+        }
     }
 
     fn map(&self, len: u64) -> io::Result<Arc<dyn Mapping>> {

@@ -117,7 +117,7 @@ pub(super) fn open(
     let held = names.into_iter().map(|name| open_file(disk.as_ref(), name, Open::Write));
     let held = held.collect::<Result<Vec<OpenSegment>, WalError>>()?;
     for OpenSegment { name, file } in &held {
-        if !file.try_lock().map_err(in_file(name.path.clone()))? {
+        if !file.try_lock_segment().map_err(in_file(name.path.clone()))? {
             return Err(WalError::Locked(name.path.clone()));
         }
     }

@@ -58,7 +58,7 @@ pub(super) fn create(disk: &dyn Disk, path: &Path, size: u64) -> Result<Arc<dyn 
             disk.remove(path)?;
         }
         let file = disk.open(path, Open::Create)?;
-        if !file.try_lock()? {
+        if !file.try_lock_segment()? {
             return Ok(None);
         }
         file.allocate(0, size)?;

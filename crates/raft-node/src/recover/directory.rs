@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use etch_api::pb::etcdserverpb::Metadata;
 use etch_disk::fs::{Disk, File, Open, absent_as_none, read_all, sync_dir_above};
-use etch_disk::wal::{self, RecordKind, SegmentName};
+use etch_disk::wal::{self, RecordKind, SegmentName, WalError};
 use etch_disk::{backend, snap};
 use etch_state::offline;
 use prost::Message as _;
@@ -72,8 +72,9 @@ impl Recovery {
     }
 
     /// Whether there is a WAL, other than that of an interrupted [`Recovery::create_cluster`]. A directory that cannot be read is
-    /// an error, so that it is not mistaken for a lost WAL.
+    /// an error, so that it is not mistaken for a lost WAL. So is a [misplaced log](Recovery::misplaced_log).
     pub(super) fn has_wal(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        self.check_no_misplaced_log(disk)?;
         Ok(wal::exists(disk, &self.wal_dir)? && !self.is_half_created(disk)?)
     }
 
@@ -186,11 +187,17 @@ fn rename_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), Recover
 /// Moves the segments of a WAL into the directory with this suffix, oldest first. Both directories
 /// may have files of the user, which stay where they are.
 fn move_wal_aside(disk: &dyn Disk, dir: &Path, suffix: &str) -> Result<(), RecoverError> {
+    let segments = wal::segments(disk, dir)?;
+    // A server with another data directory may use this WAL. An unreadable segment must not stop the repair.
+    if let Some(SegmentName { path, .. }) = segments.last()
+        && let Ok(false) = disk.open(path, Open::Write).and_then(|file| file.try_lock_segment())
+    {
+        return Err(WalError::Locked(path.clone()).into());
+    }
     let aside = with_suffix(dir, suffix);
     disk.create_dir_all(&aside)
         .and_then(|()| sync_dir_above(disk, parent(dir)))
         .map_err(at(&aside))?;
-    let segments = wal::segments(disk, dir)?;
     let last_aside = wal::segments(disk, &aside)?.pop();
     let was_interrupted = match last_aside.zip(segments.first()) {
         Some((last, first)) => last.seq + 1 == first.seq || is_copy(disk, &last, first)?,

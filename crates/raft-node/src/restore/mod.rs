@@ -4,6 +4,7 @@
 //! Everything is built in a work directory, which is renamed to `member` when it is complete.
 
 pub mod digest;
+mod misplaced;
 
 use std::io;
 use std::path::{self, Path, PathBuf};

@@ -73,7 +73,11 @@ pub fn look(
     let mut log_faults = 0;
     let mut files = None;
     if let Input::Member { snap, wal } = input {
-        if is_empty(wal) {
+        if let Some(place) =
+            etch_raft_node::Recovery::new(wal, snap).misplaced_log(&RealDisk::new())
+        {
+            out.push(misplaced_log(&place, wal, targets));
+        } else if is_empty(wal) {
             out.push(no_log(wal, targets));
         } else {
             log = faults(|found| {
@@ -194,6 +198,17 @@ pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
 
 fn is_empty(wal: &Path) -> bool {
     matches!(wal::exists(&RealDisk::new(), wal), Ok(false))
+}
+
+/// Returns the finding for a restore that has written its log to `place` instead of `wal`.
+fn misplaced_log(place: &Path, wal: &Path, targets: &[Target]) -> Finding {
+    let (place, wal) = (place.display(), wal.display());
+    let what = format!("the data was restored without --wal-dir, so its log is in {place}");
+    let action = format!("move the files in {wal} away, and move the files of {place} there");
+    Finding::new("missing-log", what, action).on(targets, |target| match target {
+        Target::Etch => Some((Severity::Error, "does not start")),
+        Target::Etcd(_) => Some((Severity::Error, "does not start, or undoes the restore")),
+    })
 }
 
 /// Returns the finding for a WAL directory that is missing or empty.

@@ -1,0 +1,70 @@
+//! Finds a restore that was made without the member's `--wal-dir`.
+//!
+//! Such a restore writes its log to `member/wal`. The log from before the restore can have the same
+//! IDs and indexes, so the member would apply the old entries to the restored database.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use etch_disk::backend;
+use etch_disk::fs::Disk;
+use etch_disk::snap::DATABASE;
+use etch_disk::wal;
+use etch_state::offline;
+
+use super::TERM;
+use crate::{RecoverError, Recovery};
+
+impl Recovery {
+    /// Returns the directory `member/wal` if a restore has written its log there, no member has
+    /// changed the database since, and `wal_dir` is not a copy of that log. Returns `None` if a
+    /// directory cannot be read.
+    pub fn misplaced_log(&self, disk: &dyn Disk) -> Option<PathBuf> {
+        let place = self.member_dir().join("wal");
+        if self.wal_dir == place {
+            return None;
+        }
+        let restored = unused_restore(disk, &place).ok()??;
+        let database = backend::open_read_only(disk, &self.snap_dir.join(DATABASE)).ok()?;
+        let is_other = match unused_restore(disk, &self.wal_dir) {
+            Ok(found) => found.as_ref() != Some(&restored),
+            Err(error) => error.is_damage(),
+        };
+        (is_other && offline::consistent_index(&database).ok()? == restored.index).then_some(place)
+    }
+
+    /// Refuses a directory that has a [misplaced log](Recovery::misplaced_log).
+    pub(crate) fn check_no_misplaced_log(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        let Some(place) = self.misplaced_log(disk) else { return Ok(()) };
+        let (place, wal_dir) = (place.display(), self.wal_dir.display());
+        Err(RecoverError::Refused(format!(
+            "the data was restored without --wal-dir, so its log is in {place}, and an older log in {wal_dir} would undo \
+             the restore. Move the files in {wal_dir} away, and move the files of {place} there. If the member has \
+             already run on a copy of the restored log, remove {place} instead"
+        )))
+    }
+}
+
+/// What tells the log of one restore from other logs.
+#[derive(PartialEq, Eq)]
+struct RestoredLog {
+    /// The IDs of the member and its cluster.
+    metadata: Bytes,
+    /// The index of the raft snapshot with which the log ends.
+    index: u64,
+}
+
+/// Describes the log in `dir`, if a restore has written that log and no member has added to it.
+fn unused_restore(disk: &dyn Disk, dir: &Path) -> Result<Option<RestoredLog>, RecoverError> {
+    if !wal::exists(disk, dir)? {
+        return Ok(None);
+    }
+    // Starting at the commit index avoids a pass over a long log.
+    let commit = wal::last_hard_state(disk, dir)?.commit();
+    let newest = wal::valid_snapshots_from(disk, dir, commit)?.pop();
+    let Some(snapshot) = newest.filter(|it| (it.term(), it.index()) == (TERM, commit)) else {
+        return Ok(None);
+    };
+    let log = wal::replay(disk, dir, &snapshot, &mut ())?;
+    Ok((log.last_index == commit).then_some(RestoredLog { metadata: log.metadata, index: commit }))
+}
