@@ -43,6 +43,9 @@ init:
   fromArchive: ""
   # The timeline of that moment, if the archive has several histories.
   timeline: 0
+  # The restored cluster replaces members at other addresses, such as a release with another name, and may write to
+  # their archive. For a practice restore, set archive.readOnly instead.
+  confirmMove: false
   # Begin without data, although the archive has some.
   empty: false
   # For the pods of all Jobs. They also get podLabels and podAnnotations.

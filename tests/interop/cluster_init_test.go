@@ -1,6 +1,6 @@
 package interop
 
-// What `cluster init` decides by itself: authentication. Also
+// What `cluster init` decides by itself: authentication, and whether a restored cluster may write to the archive. Also
 // its advice, and that of `cluster recover`, for members without --auto-join.
 
 import (
@@ -36,6 +36,38 @@ func TestInitTurnsAuthenticationOn(t *testing.T) {
 	c.launch(t, 0)
 	clusterPrints(t, c, 0, "Warning: Authentication is off", "init", peer, "--snapshot="+backup)
 	readsValue(t, newClient(t, s), "key", "open")
+}
+
+func TestRestoreAtOtherAddressesNeedsConfirmation(t *testing.T) {
+	t.Parallel()
+	a := archiveInDirectory(t)
+	launch := func(a archive) *cluster {
+		c := newAutoCluster(t, 1, "--archive-interval=50ms")
+		c.members[0].Env = a.variables()
+		c.launch(t, 0)
+		return c
+	}
+	production := launch(a)
+	production.found(t)
+	a.reaches(t, putValue(t, production.client(t), "key", "production"))
+	snapshot := "--snapshot=" + savedSnapshot(t, production.client(t))
+	production.members[0].Stop(t, syscall.SIGKILL)
+
+	// An archive without data has no latest backup to lose.
+	launch(archiveInDirectory(t)).found(t, snapshot)
+
+	standby := launch(a)
+	peer := "--peer-url=" + standby.peers[0]
+	for _, source := range []string{"--from-archive", snapshot} {
+		clusterPrints(t, standby, 1, "other addresses ("+production.initial(0)+")", "init", peer, source)
+	}
+	clusterPrints(t, standby, 128, "--confirm-move needs", "init", peer, "--confirm-move")
+	standby.found(t, "--from-archive", "--confirm-move")
+	if timelines := a.reaches(t, putValue(t, standby.client(t), "key", "standby")); len(timelines) != 2 {
+		t.Errorf("timelines: %+v", timelines)
+	}
+	standby.foundAgain(t, "--from-archive")
+	readsValue(t, standby.client(t), "key", "standby")
 }
 
 func TestAdviceForAClusterWithoutAutoJoin(t *testing.T) {

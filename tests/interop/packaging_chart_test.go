@@ -39,6 +39,7 @@ func TestChartRenders(t *testing.T) {
 	}
 	const singleWriter = "archive.url=s3://backups,archive.unencrypted=true,archive.singleWriter=true,"
 	hasParts(t, "a single writer", ok[string](t)(render(singleWriter+"replicaCount=1")), "ETCD_ARCHIVE_SINGLE_WRITER")
+	hasParts(t, "a move", ok[string](t)(render(singleWriter+"replicaCount=1,init.fromArchive=latest,init.confirmMove=true")), "--confirm-move")
 	hasParts(t, "a key that the next rendering would replace",
 		ok[string](t)(render("auth.token.type=jwt,auth.rbac.existingSecret=root")), "immutable: true")
 	for values, refusal := range map[string]string{
@@ -47,6 +48,7 @@ func TestChartRenders(t *testing.T) {
 		"archive.url=s3://backups":            "needs either archive.keySecret",
 		"archive.url=https://backups":         "/archive/url",
 		"init.timeline=2":                     "needs init.fromArchive",
+		"init.confirmMove=true":               "needs init.fromArchive",
 		"archive.keysecret=a":                 "keysecret",
 		"replicaCount=three":                  "/replicaCount",
 		"members=5":                           "must not be above replicaCount",

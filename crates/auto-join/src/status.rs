@@ -325,6 +325,9 @@ pub struct InitQuery {
     pub timeline: Option<u32>,
     /// The cluster may start empty although the archive has data.
     pub is_empty: bool,
+    /// The cluster may write to the archive although the restored data is of members at other peer
+    /// URLs.
+    pub is_move: bool,
 }
 
 impl InitQuery {
@@ -337,6 +340,7 @@ impl InitQuery {
             match pair.split_once('=').ok_or_else(unknown)? {
                 ("enable-auth", "true") => parsed.enables_auth = true,
                 ("empty", "true") => parsed.is_empty = true,
+                ("confirm-move", "true") => parsed.is_move = true,
                 ("from-archive", moment) => parsed.moment = Some(moment.into()),
                 ("timeline", number) => {
                     parsed.timeline = Some(number.parse().map_err(|_| unknown())?)
@@ -369,6 +373,7 @@ impl InitQuery {
         let pairs = [
             self.enables_auth.then(|| "enable-auth=true".to_owned()),
             self.is_empty.then(|| "empty=true".to_owned()),
+            self.is_move.then(|| "confirm-move=true".to_owned()),
             self.moment.as_ref().map(|moment| format!("from-archive={moment}")),
             self.timeline.map(|number| format!("timeline={number}")),
         ];

@@ -42,6 +42,9 @@
 {{- if and $v.init.timeline (not $v.init.fromArchive) }}
 {{- fail "init.timeline needs init.fromArchive" }}
 {{- end }}
+{{- if and $v.init.confirmMove (not $v.init.fromArchive) }}
+{{- fail "init.confirmMove needs init.fromArchive" }}
+{{- end }}
 {{- if and $v.init.fromArchive (not $v.archive.url) }}
 {{- fail "init.fromArchive needs archive.url" }}
 {{- end }}

@@ -61,6 +61,7 @@ spec:
       (and (include "etch.hasPassword" .) "--enable-auth")
       (and $v.init.fromArchive (print "--from-archive=" $v.init.fromArchive))
       (and $v.init.timeline (print "--timeline=" (int $v.init.timeline)))
+      (and $v.init.confirmMove "--confirm-move")
       (and $v.init.empty "--empty")
     )) | nindent 4 }}
 {{- end }}

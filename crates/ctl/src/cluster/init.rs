@@ -190,8 +190,12 @@ fn query(matches: &Matches) -> Result<InitQuery, Failure> {
     if timeline.is_some() && !is_restored {
         return Err(bad_args("--timeline needs --from-archive"));
     }
+    let is_move = matches.is_on("confirm-move");
+    if is_move && !is_restored && !matches.is_given("snapshot") {
+        return Err(bad_args("--confirm-move needs --from-archive or --snapshot"));
+    }
     let moment = is_restored.then(|| absolute(moment, UtcDateTime::now()));
-    Ok(InitQuery { moment, timeline, is_empty, ..InitQuery::default() })
+    Ok(InitQuery { moment, timeline, is_empty, is_move, ..InitQuery::default() })
 }
 
 /// Converts a relative time such as `-10m` to an absolute time, so that the restore point does not

@@ -206,7 +206,8 @@ async fn init(
         }
         _ => None,
     });
-    let founded = join.ask(Request::Init(Init { data, source, root_password })).await;
+    let init = Init { data, source, root_password, is_move: query.is_move };
+    let founded = join.ask(Request::Init(init)).await;
     founded.map_err(|why| (StatusCode::CONFLICT, why))
 }
 

@@ -62,6 +62,9 @@ pub struct Init {
     pub source: Option<String>,
     /// Root's password, if authentication is to be on.
     pub root_password: Option<String>,
+    /// Whether the operator passed `--confirm-move`.
+    #[cfg_attr(not(feature = "archive"), expect(dead_code))]
+    pub is_move: bool,
 }
 
 /// The data of a new cluster.

@@ -52,7 +52,7 @@ fn seeds() -> Vec<Vec<u8>> {
         [page(1, 1, u64::MAX), page(2, 1, 0), page(3, 1, u64::MAX)].concat(),
         page(1, 0, u64::MAX) + r#"{"mode":"auto-join","state":"joining"}"#,
         "{\"mode\":\"auto-join\",\"state\":\"empty\"}\n".repeat(3),
-        "enable-auth=true&from-archive=rev:5&timeline=2&empty=true".into(),
+        "enable-auth=true&from-archive=rev:5&timeline=2&empty=true&confirm-move=true".into(),
     ]
     .map(Vec::from)
     .into()

@@ -250,6 +250,8 @@ impl Machine for Process {
         #[cfg(feature = "archive")]
         let (highest_archived, archive) =
             super::from_archive::look_before_restore(&self.join, &init.data).await;
+        #[cfg(feature = "archive")]
+        super::moved::check_confirmed(&self.join, &init, highest_archived).await?;
         #[cfg(not(feature = "archive"))]
         let (highest_archived, archive) = (0, None);
         let is_restored = init.source.is_some();

@@ -4,6 +4,8 @@ mod directory;
 #[cfg(feature = "archive")]
 mod from_archive;
 mod machine;
+#[cfg(feature = "archive")]
+mod moved;
 mod repair_check;
 mod self_init;
 

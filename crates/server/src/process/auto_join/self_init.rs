@@ -39,5 +39,5 @@ async fn init(join: &Arc<JoinState>) -> Result<(), CommandError> {
     let data = super::from_archive::latest(join).await?.unwrap_or(data);
     let moment = (!matches!(data, InitialData::Empty { .. })).then(|| "latest".to_owned());
     let source = InitQuery { moment, ..InitQuery::default() }.source(None);
-    join.ask(Request::Init(Init { data, source, root_password })).await
+    join.ask(Request::Init(Init { data, source, root_password, is_move: false })).await
 }
