@@ -20,7 +20,7 @@ use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use crate::schema::Kind::{self, Blob, Bool, Nested, Text, Varint, Varint32, Varints};
 use crate::schema::{Fields, SCHEMA, fields_of};
-use crate::{Status, committed, wire};
+use crate::{Status, committed};
 
 /// Go's limit on the nesting depth of messages, including the outermost message.
 pub const MAX_DEPTH: usize = 10_000;
@@ -92,7 +92,7 @@ pub(crate) fn decode_as<M: Message + Default + Name>(
         let clean = Clean::new::<M>(bytes, dialect)?;
         // The cleaned bytes are valid, so prost can fail only at its depth limit. Only transactions
         // can be nested that deeply, and `decode_txn` handles them.
-        M::decode(clean.bytes()).map_err(|_| Broken::Depth)
+        M::decode(clean.bytes).map_err(|_| Broken::Depth)
     })
 }
 
@@ -113,47 +113,40 @@ pub(crate) fn decode_txn_as(bytes: &Bytes, dialect: Dialect) -> Result<TxnReques
     TxnRequest::decode(bytes.clone()).or_else(|_| {
         let clean = Clean::new::<TxnRequest>(bytes, dialect)?;
         if clean.depth < PROST_DEPTH {
-            return TxnRequest::decode(clean.bytes()).map_err(|_| Broken::Format);
+            return TxnRequest::decode(clean.bytes).map_err(|_| Broken::Format);
         }
-        deep_txn(clean.bytes())
+        deep_txn(clean.bytes)
     })
 }
 
 /// A validated, encoded message without the unknown and mistyped fields that Go's decoder skips.
-struct Clean<'a> {
-    source: &'a [u8],
-    pieces: Vec<Piece>,
+struct Clean {
+    /// Never longer than the original message.
+    bytes: Bytes,
     /// The greatest nesting depth found, including the outermost message.
     depth: usize,
-}
-
-enum Piece {
-    /// A range of source bytes to copy unchanged.
-    Keep(Range<usize>),
-    /// The start of a nested message: its field key in the source, and its length without the
-    /// dropped fields.
-    Enter { key: Range<usize>, len: usize },
 }
 
 /// The scan state of one message on the stack of nested messages.
 struct Level {
     fields: Fields,
     end: usize,
-    /// The index of the message's [`Piece::Enter`] in `pieces`, or `None` for the outermost
-    /// message.
-    piece: Option<usize>,
-    len: usize,
+    /// The place of the message's length in the output. It is empty for the outermost message.
+    length: Range<usize>,
 }
 
-impl<'a> Clean<'a> {
-    fn new<M: Name>(source: &'a [u8], dialect: Dialect) -> Result<Self, Broken> {
-        let fields = fields_of::<M>();
-        let mut clean = Self { source, pieces: Vec::new(), depth: 1 };
-        let mut levels = vec![Level { fields, end: source.len(), piece: None, len: 0 }];
+impl Clean {
+    fn new<M: Name>(source: &[u8], dialect: Dialect) -> Result<Self, Broken> {
+        let mut out = Vec::with_capacity(source.len());
+        let mut depth = 1;
+        let mut levels = vec![Level { fields: fields_of::<M>(), end: source.len(), length: 0..0 }];
         let mut at = 0;
-        while let Some(level) = levels.last_mut() {
+        while let Some(level) = levels.last() {
             if at == level.end {
-                clean.leave(&mut levels);
+                // Dropped fields only shorten a message, so its new length fits into the old place.
+                let len = out.len() - level.length.end;
+                overwrite_varint(&mut out[level.length.clone()], len);
+                levels.pop();
                 continue;
             }
             let start = at;
@@ -161,16 +154,19 @@ impl<'a> Clean<'a> {
                 Dialect::Request => take_key(source, &mut at, level.end, MAX_FIELD)?,
                 Dialect::Committed => committed::take_key(&source[..level.end], &mut at)?,
             };
-            let key = start..at;
             let known = level.fields.iter().find(|(known, ..)| *known == number);
             match (known.map(|(_, kind, _)| *kind), wire_type) {
                 (Some(Nested(message)), 2) => {
+                    let length_at = out.len() + at - start;
                     let value = take_value(source, &mut at, level.end)?;
                     if levels.len() == MAX_DEPTH && dialect == Dialect::Request {
                         return Err(Broken::Depth);
                     }
                     at = value.start;
-                    clean.enter(&mut levels, key, message, value.end);
+                    out.extend_from_slice(&source[start..at]);
+                    let length = length_at..out.len();
+                    levels.push(Level { fields: SCHEMA[message].1, end: value.end, length });
+                    depth = depth.max(levels.len());
                     continue;
                 }
                 (Some(kind @ (Blob | Text | Varints)), 2) => {
@@ -192,47 +188,21 @@ impl<'a> Clean<'a> {
                     continue;
                 }
             }
-            level.len += at - start;
-            clean.keep(start..at);
+            out.extend_from_slice(&source[start..at]);
         }
-        Ok(clean)
+        Ok(Self { bytes: out.into(), depth })
     }
+}
 
-    fn keep(&mut self, range: Range<usize>) {
-        match self.pieces.last_mut() {
-            Some(Piece::Keep(last)) if last.end == range.start => last.end = range.end,
-            _ => self.pieces.push(Piece::Keep(range)),
-        }
+/// Writes `value` as a varint that fills `place`, which decoders accept even if it is longer than
+/// necessary.
+fn overwrite_varint(place: &mut [u8], mut value: usize) {
+    for byte in place.iter_mut() {
+        *byte = value as u8 | 0x80;
+        value >>= 7;
     }
-
-    fn enter(&mut self, levels: &mut Vec<Level>, key: Range<usize>, message: usize, end: usize) {
-        let piece = Some(self.pieces.len());
-        self.pieces.push(Piece::Enter { key, len: 0 });
-        levels.push(Level { fields: SCHEMA[message].1, end, piece, len: 0 });
-        self.depth = self.depth.max(levels.len());
-    }
-
-    fn leave(&mut self, levels: &mut Vec<Level>) {
-        let Some(level) = levels.pop() else { return };
-        let (Some(at), Some(outer)) = (level.piece, levels.last_mut()) else { return };
-        if let Piece::Enter { key, len } = &mut self.pieces[at] {
-            *len = level.len;
-            outer.len += key.len() + wire::varint_len(*len as u64) + *len;
-        }
-    }
-
-    fn bytes(&self) -> Bytes {
-        let mut out = Vec::with_capacity(self.source.len());
-        for piece in &self.pieces {
-            match piece {
-                Piece::Keep(range) => out.extend_from_slice(&self.source[range.clone()]),
-                Piece::Enter { key, len } => {
-                    out.extend_from_slice(&self.source[key.clone()]);
-                    wire::put_varint(*len as u64, &mut out);
-                }
-            }
-        }
-        out.into()
+    if let Some(last) = place.last_mut() {
+        *last &= 0x7f;
     }
 }
 
@@ -394,6 +364,7 @@ mod tests {
         PutRequest, RangeRequest, WatchCreateRequest, compare::TargetUnion, watch_request,
     };
     use crate::pb::raftpb::ConfState;
+    use crate::wire;
 
     fn varint(number: u64, value: u64) -> Vec<u8> {
         let mut out = Vec::new();
@@ -438,6 +409,14 @@ mod tests {
             filters: vec![0, 1, 1],
             ..WatchCreateRequest::default()
         };
+        assert_eq!(request.request_union, Some(watch_request::RequestUnion::CreateRequest(want)));
+    }
+
+    #[test]
+    fn a_length_may_need_fewer_bytes_once_fields_are_dropped() {
+        let create = [field(3, &[0; 20_000]), field(1, b"key")].concat();
+        let request: WatchRequest = decode(&field(1, &create).into()).unwrap();
+        let want = WatchCreateRequest { key: "key".into(), ..WatchCreateRequest::default() };
         assert_eq!(request.request_union, Some(watch_request::RequestUnion::CreateRequest(want)));
     }
 
@@ -574,10 +553,10 @@ mod tests {
             ConfState { voters: vec![1, 1 << 40], auto_leave: Some(false), ..Default::default() };
         let bytes = Bytes::from(state.encode_to_vec());
         let clean = Clean::new::<ConfState>(&bytes, Dialect::Request).unwrap();
-        assert_eq!(clean.bytes(), bytes);
+        assert_eq!(clean.bytes, bytes);
         let txn = bomb(3, &field(1, &field(3, b"key")));
         let honest = TxnRequest::encode_to_vec(&decode_txn(&txn).unwrap());
         let bytes = Bytes::from(honest);
-        assert_eq!(Clean::new::<TxnRequest>(&bytes, Dialect::Request).unwrap().bytes(), bytes);
+        assert_eq!(Clean::new::<TxnRequest>(&bytes, Dialect::Request).unwrap().bytes, bytes);
     }
 }
