@@ -146,7 +146,7 @@ impl Writer {
         assert!(meta.len() <= self.file_len, "the meta page names pages beyond the file");
         let slot = meta.txid % 2;
         self.file.write_at(&meta.page(slot), slot * self.page_size as u64).inspect_err(|error| {
-            let is_full = error.kind() == io::ErrorKind::StorageFull;
+            let is_full = crate::fs::is_full(error);
             if is_full && Meta::read(&*self.file).is_ok_and(|found| found == base.meta) {
                 self.space.rollback();
             } else {
