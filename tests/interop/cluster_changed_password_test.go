@@ -76,6 +76,7 @@ func TestOldSignedTokenOfAnAdministrator(t *testing.T) {
 	side.must(t, first, "Auth/UserDelete", &pb.AuthUserDeleteRequest{Name: "ann"})
 	hasParts(t, "a deleted user", side.callAs(ann, "Maintenance/Status", &pb.StatusRequest{}), invalid)
 	side.addUser(t, first, "ann", nil)
+	hasParts(t, "a new user of that name", side.callAs(ann, "Maintenance/Status", &pb.StatusRequest{}), invalid)
 	side.setPassword(t, first, "root", "root")
 	expect("after changes for others and the same password", first, "ok", "ok")
 
@@ -93,6 +94,8 @@ func TestOldSignedTokenOfAnAdministrator(t *testing.T) {
 	for _, token := range []string{first, second} {
 		expect("with an older token after a restart", token, "ok", invalid)
 	}
+	side.setPassword(t, third, "root", "newer")
+	expect("after a restart and a new password", first, invalid, invalid)
 }
 
 func TestNewPasswordEndsADownload(t *testing.T) {

@@ -97,7 +97,7 @@ impl Frontend<'_> {
         let Some(caller) = claim.outdated() else { return Password::Current };
         match self.auth.hold(&mut self.permissions.borrow_mut()).user(&caller.username) {
             Some(user) if user.had_password_at(caller.revision) => Password::Current,
-            Some(user) if !user.existed_at(caller.revision) => Password::Unknown,
+            Some(user) if !user.got_password_after(caller.revision) => Password::Unknown,
             _ => Password::Revoked,
         }
     }

@@ -49,7 +49,8 @@ pub async fn answer(
     if path == "/api/session" {
         return Some(json(&session(net, &claim)));
     }
-    if let Err(error) = net.frontend().require_user(&claim) {
+    let is_user = net.frontend().require_user(&claim);
+    if let Err(error) = is_user.and_then(|()| net.frontend().require_current_password(&claim)) {
         return Some(Err(error.into()));
     }
     Some(match path {

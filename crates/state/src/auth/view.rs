@@ -58,11 +58,18 @@ pub struct User {
 struct Since {
     added: u64,
     password: u64,
+    /// Before this revision, the user is known to have had another password, or not to have existed.
+    /// Between this revision and `password`, the user's password is unknown.
+    other_password_before: u64,
 }
 
 impl Since {
-    fn new(revision: u64) -> Self {
-        Self { added: revision, password: revision }
+    fn added(revision: u64) -> Self {
+        Self { added: revision, password: revision, other_password_before: revision }
+    }
+
+    fn loaded(revision: u64) -> Self {
+        Self { other_password_before: 0, ..Self::added(revision) }
     }
 }
 
@@ -85,6 +92,12 @@ impl User {
     /// Whether the user is known to have had its present password at this auth revision.
     pub fn had_password_at(&self, revision: u64) -> bool {
         self.since.password <= revision
+    }
+
+    /// Whether the user is known to have got its present password after this auth revision. After a
+    /// restart, neither this nor [`User::had_password_at`] holds for the earlier revisions.
+    pub fn got_password_after(&self, revision: u64) -> bool {
+        revision < self.since.other_password_before
     }
 
     /// Whether the user is known to have existed at this auth revision. If not, the name may have
@@ -175,7 +188,7 @@ impl View {
             let row = committed::decode::<committed::User>(&Bytes::copy_from_slice(value))
                 .map_err(|e| damaged(format!("a user's row: {e}")))?;
             let granted = granted_once(&row.roles, &view.roles, &mut by_roles);
-            let user = User { row, granted, since: Since::new(view.revision) };
+            let user = User { row, granted, since: Since::loaded(view.revision) };
             view.replace_user(key, Some(user));
         }
         Ok(view)
@@ -216,10 +229,11 @@ impl View {
     /// all other users count as new.
     pub(super) fn recognize_users(&mut self, before: &View) {
         for (name, old) in &before.users {
-            if let Some(user) = self.users.get_mut(name)
-                && user.row.password == old.row.password
-            {
+            let Some(user) = self.users.get_mut(name) else { continue };
+            if user.row.password == old.row.password {
                 user.since = old.since;
+            } else {
+                user.since.other_password_before = self.revision.min(before.revision + 1);
             }
         }
     }
@@ -289,8 +303,8 @@ impl View {
         let granted = granted(&row.roles, &self.roles);
         let since = match self.user_by_bytes(&name) {
             Some(old) if old.row.password == row.password => old.since,
-            Some(old) => Since { password: self.revision + 1, ..old.since },
-            None => Since::new(self.revision + 1),
+            Some(old) => Since { added: old.since.added, ..Since::added(self.revision + 1) },
+            None => Since::added(self.revision + 1),
         };
         self.replace_user(&name, Some(User { row, granted, since }));
     }
