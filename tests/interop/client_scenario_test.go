@@ -61,6 +61,8 @@ var deliberate = map[string][2]string{
 	"endpoints: endpoints none on=x": {"ok", "invalid"},
 	// A deletion through clientv3's leasing does not count what it deleted.
 	"leasing: delete b quiet on=l": {"ok deleted 0", "ok deleted 1"},
+	// clientv3 does not look at the cluster's ID.
+	"another cluster is there instead: get a retry quiet on=far": {"ok []", "another cluster"},
 }
 
 // runner goes through a scenario against a world, and gives a line a step:

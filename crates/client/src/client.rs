@@ -1,5 +1,6 @@
 //! The client's handle: connecting, options and endpoints.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,10 +31,21 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// running**. That runtime drives the connections, watches and lease renewals, and releases dropped
 /// locks. A current-thread runtime runs only during `block_on`.
 ///
-/// A restore can give the cluster a new ID. The client takes the new ID from an endpoint that has
-/// answered with the old ID, once a majority of its endpoints has the new ID. Calls then continue, but
-/// all sessions, lease renewals and watches from before end with [`Error::ClusterMismatch`], because a
-/// restored lease may have lost its lock.
+/// # The cluster ID
+///
+/// A member that has lost its data can start an empty cluster, which has another ID. The client refuses
+/// the responses of another cluster with [`Error::ClusterMismatch`]. A new client takes the ID of its
+/// first response. If more than half of its endpoints have another ID, it soon takes that ID instead.
+///
+/// Once more than half of the endpoints have given the ID, it changes only for a restore:
+///
+/// - An endpoint that has answered with the old ID has the new ID.
+/// - More than half of the endpoints have the new ID.
+/// - The new revision is above 1,000,000, and above each revision that the client has seen. The restores
+///   in etch's manual raise the revision that far. After any other restore, restart the program.
+///
+/// When the ID changes, calls continue. All sessions, lease renewals and watches from before end with
+/// [`Error::ClusterMismatch`], because a restored lease may have lost its lock.
 ///
 /// ```
 /// use etch_client::Client;
@@ -106,6 +118,9 @@ impl Client {
         let balancer = Balancer::new(addresses, dialer, config.dial_timeout);
         let options = CallOptions::default().require_leader(config.require_leader);
         let core = Arc::new(Core::new(config, balancer));
+        if !core.balancer.dialer.is_typed {
+            core.confirm_cluster();
+        }
         let kv: Arc<dyn Kv> = Arc::new(CoreKv(core.clone()));
         let lease: Arc<dyn Lease> = Arc::new(CoreLease::new(core.clone()));
         let watcher: Arc<dyn Watcher> = Arc::new(CoreWatcher::new(core.clone()));
@@ -143,10 +158,16 @@ impl Client {
         self.with_options(self.options.clone().require_leader(true))
     }
 
-    /// Returns a clone of the client whose reads and watches leave a member that is cut off from the
-    /// cluster. Such a member delays reads, and has no events.
+    /// Returns a clone of the client whose reads leave a member that is cut off from the cluster, as
+    /// all watches do. Such a member delays reads.
     pub(crate) fn seeking_leader(&self) -> Client {
         self.with_options(CallOptions { seeks_leader: true, ..self.options.clone() })
+    }
+
+    /// Returns a clone of the client for calls that do no harm if they are applied twice. They move
+    /// to another member if their member fails, has no leader, or is silent.
+    pub(crate) fn repeating(&self) -> Client {
+        self.with_options(CallOptions { repeats: true, seeks_leader: true, ..self.options.clone() })
     }
 
     /// Returns a clone of the client whose snapshots skip damaged keys, and contain only the newest
@@ -224,6 +245,14 @@ impl Client {
     ) -> Result<()> {
         let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
         self.core.set_endpoints(&endpoints)
+    }
+
+    /// Like [`Client::set_endpoints`], for a selection from a list of `listed` endpoints. A majority for
+    /// a cluster ID is a majority of the whole list. It may change in any release.
+    #[doc(hidden)]
+    pub fn select_endpoints(&self, selected: &[String], listed: usize) -> Result<()> {
+        self.core.listed_endpoints.store(listed, Ordering::Relaxed);
+        self.core.set_endpoints(selected)
     }
 
     /// Asks the cluster for its members, and takes their client URLs as the endpoints. Learners and members that

@@ -47,7 +47,8 @@ pub enum Error {
     /// The client was closed.
     Closed,
     /// An endpoint belongs to another cluster. Sessions, lease renewals and watches also end with this
-    /// error when their cluster gets a new ID: see [`Client`](crate::Client).
+    /// error when their cluster gets a new ID. After a restore that has not raised the revision, all calls
+    /// fail with it until the program restarts: see [`Client`](crate::Client#the-cluster-id).
     ClusterMismatch {
         /// The cluster ID in earlier responses.
         expected: u64,
@@ -244,9 +245,11 @@ impl fmt::Display for Error {
                 write!(f, "the connection was lost before the answer came: {why}")
             }
             Error::Closed => f.write_str("the client is closed"),
-            Error::ClusterMismatch { expected, found } => {
-                write!(f, "cluster {found:x} answered where cluster {expected:x} did before")
-            }
+            Error::ClusterMismatch { expected, found } => write!(
+                f,
+                "cluster {found:x} answered where cluster {expected:x} did before; \
+                 if calls keep failing after a restore, restart the program"
+            ),
             Error::Compacted { .. } => f.write_str(EtcdError::Compacted.message()),
             Error::SlowConsumer => f.write_str("the watch's reader fell behind"),
             Error::LeaseLost(id) => write!(f, "lease {id:x} is lost"),

@@ -1,35 +1,52 @@
-//! The ID of the client's cluster, and its change after a restore.
+//! The ID of the client's cluster, and the two cases in which it changes.
 //!
-//! A restore gives the members at the old addresses a new ID. So the client takes a new ID only from
-//! an endpoint that has answered with the old ID. Any other endpoint may belong to a foreign cluster.
+//! A member that was wiped can start an empty cluster at its old address. A new client waits for
+//! nobody, so its first ID may be that of such a cluster. Until more than half of the endpoints have
+//! *confirmed* the ID, a majority with another ID therefore corrects it.
 //!
-//! A member that was wiped can also start an empty cluster at its old address, and its responses do
-//! not differ from those of a restored member. The new ID therefore needs a majority of the endpoints.
+//! A confirmed ID changes only for a restore, which has three signs:
+//!
+//! - An endpoint that has answered with the old ID has the new ID. Any other endpoint may belong to a
+//!   foreign cluster.
+//! - A majority of the endpoints has the new ID.
+//! - The revision was raised. This sign also works if the client has only one endpoint.
 
 use std::collections::HashSet;
-use std::time::Duration;
+use std::sync::atomic::{AtomicI64, Ordering};
 
-use etch_api::Method;
-use etch_api::pb::etcdserverpb as pb;
-use futures_util::future::join_all;
+use etch_api::pb::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
-use super::erased::Erased;
-use super::{CallOptions, Core};
 use crate::error::{Error, Result};
-use crate::net::balancer::Picked;
 
 /// The number of remembered endpoints at which the client forgets them, and begins again.
 const ENDPOINTS_MAX: usize = 1024;
-/// How long the other endpoints have to tell their cluster ID.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A restored cluster has a higher revision than this. An empty cluster can soon pass the revision of a
+/// small cluster, because it also applies the writes whose responses the clients refuse.
+const RESTORED_REVISION_FLOOR: i64 = 1_000_000;
 
 /// A period in which the cluster has one ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Epoch(u64);
 
-/// The cluster ID that a client expects. Receivers are woken only for a new epoch.
+/// The endpoints that decide on the ID.
+pub(super) struct Voters {
+    /// The addresses of the client's endpoints.
+    pub addresses: Vec<String>,
+    /// The number of listed endpoints, including those that the client does not use at the moment.
+    pub listed: usize,
+}
+
+impl Voters {
+    fn most(&self, agrees: impl Fn(&str) -> bool) -> bool {
+        2 * self.addresses.iter().filter(|address| agrees(address)).count() > self.listed
+    }
+}
+
+/// The address of an endpoint, and the header of its response.
+pub(super) type Answer = (String, ResponseHeader);
+
+/// The cluster ID that a client expects. Receivers are woken only for the first ID and for a new epoch.
 pub(crate) struct ClusterId {
     state: watch::Sender<State>,
     /// Whether the first ID stays forever.
@@ -42,13 +59,44 @@ struct State {
     id: u64,
     previous_id: u64,
     epoch: Epoch,
+    /// Whether a majority of the endpoints has given `id`.
+    is_confirmed: bool,
+    /// The highest revision in a response with `id`.
+    revision: AtomicI64,
     /// The addresses that have answered with `id`. They may have left the client's list meanwhile.
     answered: HashSet<String>,
+    /// The addresses whose latest answer had another ID.
+    foreign: HashSet<String>,
 }
 
 impl State {
     fn mismatch(&self) -> Error {
         Error::ClusterMismatch { expected: self.previous_id, found: self.id }
+    }
+
+    fn record(&mut self, address: &str, header: &ResponseHeader, voters: &Voters) {
+        if self.answered.len() + self.foreign.len() >= ENDPOINTS_MAX {
+            self.answered.clear();
+            self.foreign.clear();
+        }
+        if header.cluster_id == self.id {
+            self.revision.fetch_max(header.revision, Ordering::Relaxed);
+            self.answered.insert(address.to_owned());
+            self.foreign.remove(address);
+        } else {
+            self.foreign.insert(address.to_owned());
+        }
+        self.is_confirmed |= voters.most(|address| self.answered.contains(address));
+    }
+
+    /// Returns the ID that replaces the current ID because of these answers.
+    fn successor(&self, answers: &[Answer], voters: &Voters) -> Option<u64> {
+        let with = |id: u64| answers.iter().filter(move |(_, header)| header.cluster_id == id);
+        let mut ids = answers.iter().map(|(_, header)| header.cluster_id);
+        let id = ids.find(|id| voters.most(|voter| with(*id).any(|(from, _)| from == voter)))?;
+        let floor = self.revision.load(Ordering::Relaxed).max(RESTORED_REVISION_FLOOR);
+        let is_raised = with(id).any(|(_, header)| header.revision > floor);
+        (id != self.id && (is_raised || !self.is_confirmed)).then_some(id)
     }
 }
 
@@ -57,48 +105,82 @@ impl ClusterId {
         ClusterId { state: watch::Sender::default(), is_fixed }
     }
 
-    /// Returns the current ID if [`ClusterId::accept`] would replace it.
-    fn replaced_by(&self, found: u64, address: &str) -> Option<u64> {
-        let state = self.state.borrow();
-        (!self.is_fixed && found != state.id && state.answered.contains(address))
-            .then_some(state.id)
+    /// Records a response from the endpoint `address`. Fails if the response has another ID.
+    pub(super) fn accept(
+        &self,
+        address: &str,
+        header: &ResponseHeader,
+        voters: impl FnOnce() -> Voters,
+    ) -> Result<()> {
+        let found = header.cluster_id;
+        {
+            let state = self.state.borrow();
+            if state.id == found
+                && state.answered.contains(address)
+                && !state.foreign.contains(address)
+            {
+                state.revision.fetch_max(header.revision, Ordering::Relaxed);
+                return Ok(());
+            }
+        }
+        let voters = voters();
+        let mut expected = found;
+        self.state.send_if_modified(|state| {
+            let is_first = state.id == 0;
+            if is_first {
+                state.id = found;
+            }
+            expected = state.id;
+            state.record(address, header, &voters);
+            is_first
+        });
+        if expected == found { Ok(()) } else { Err(Error::ClusterMismatch { expected, found }) }
     }
 
-    /// Records the ID `found` from the endpoint `address`, which may begin a new epoch.
-    fn accept(&self, found: u64, address: &str) -> Result<()> {
-        let is_known = |state: &State| state.id == found && state.answered.contains(address);
-        if is_known(&self.state.borrow()) {
-            return Ok(());
-        }
-        let mut result = Ok(());
+    /// Whether another ID from the endpoint `address` is a reason to ask the other endpoints.
+    pub(super) fn may_change_at(&self, address: &str) -> bool {
+        let state = self.state.borrow();
+        !self.is_fixed && (!state.is_confirmed || state.answered.contains(address))
+    }
+
+    /// Records the answers to a survey of the endpoints, which may begin a new epoch.
+    pub(super) fn count(&self, answers: &[Answer], voters: &Voters) {
         self.state.send_if_modified(|state| {
-            let expected = state.id;
-            let is_new = expected != 0 && expected != found;
-            if is_new && (self.is_fixed || !state.answered.contains(address)) {
-                result = Err(Error::ClusterMismatch { expected, found });
-                return false;
+            let successor = state.successor(answers, voters);
+            if let Some(id) = successor {
+                tracing::warn!("the cluster ID is now {id:x}, not {:x}", state.id);
+                let epoch = Epoch(state.epoch.0 + 1);
+                *state = State { id, previous_id: state.id, epoch, ..State::default() };
             }
-            if is_new {
-                tracing::warn!(
-                    endpoint = address,
-                    "the cluster ID is now {found:x}, not {expected:x}"
-                );
-                state.previous_id = expected;
-                state.epoch.0 += 1;
+            for (address, header) in answers {
+                state.record(address, header, voters);
             }
-            if is_new || state.answered.len() >= ENDPOINTS_MAX {
-                state.answered.clear();
-            }
-            state.id = found;
-            state.answered.insert(address.to_owned());
-            is_new
+            successor.is_some()
         });
-        result
+    }
+
+    /// Whether a stream that has met another cluster at `address` may continue at another endpoint.
+    pub(super) fn is_elsewhere(&self, address: &str, voters: &Voters) -> bool {
+        let state = self.state.borrow();
+        let mut others = voters.addresses.iter().filter(|other| *other != address);
+        !self.is_fixed
+            && others.any(|other| state.answered.contains(other))
+            && !voters.most(|voter| state.foreign.contains(voter))
     }
 
     /// Whether the endpoint `address` has answered with the current ID.
     pub fn has_answered(&self, address: &str) -> bool {
         self.state.borrow().answered.contains(address)
+    }
+
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.state.borrow().is_confirmed
+    }
+
+    /// Completes when the client has its first ID, or is dropped.
+    pub(super) fn until_known(&self) -> impl Future<Output = ()> + use<> {
+        let mut state = self.state.subscribe();
+        async move { drop(state.wait_for(|state| state.id != 0).await) }
     }
 
     pub fn epoch(&self) -> Epoch {
@@ -120,53 +202,66 @@ impl ClusterId {
     }
 }
 
-impl Core {
-    /// Checks the cluster ID in a response from the endpoint `address`, which may begin a new epoch.
-    /// Waits only if the ID is new.
-    pub async fn check_cluster(
-        &self,
-        header: Option<&pb::ResponseHeader>,
-        address: &str,
-    ) -> Result<()> {
-        let Some(found) = cluster_of(header) else { return Ok(()) };
-        if let Some(expected) = self.cluster.replaced_by(found, address)
-            && !Box::pin(self.has_majority(found, address)).await
-        {
-            return Err(Error::ClusterMismatch { expected, found });
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn voters(addresses: &str, listed: usize) -> Voters {
+        Voters { addresses: addresses.chars().map(String::from).collect(), listed }
+    }
+
+    fn answers(addresses: &str, cluster_id: u64, revision: i64) -> Vec<Answer> {
+        let header = ResponseHeader { cluster_id, revision, ..ResponseHeader::default() };
+        addresses.chars().map(|address| (address.into(), header)).collect()
+    }
+
+    /// Returns the state of a client with the endpoints a, b and c, after these have given the ID 1.
+    fn after(addresses: &str, revision: i64) -> ClusterId {
+        let cluster = ClusterId::new(false);
+        for (address, header) in answers(addresses, 1, revision) {
+            cluster.accept(&address, &header, || voters("abc", 3)).expect("the same ID");
         }
-        self.cluster.accept(found, address)
+        cluster
     }
 
-    /// Whether a stream that has met another cluster at `address` may continue at another endpoint.
-    pub fn has_cluster_elsewhere(&self, address: &str) -> bool {
-        let endpoints = self.balancer.endpoints();
-        let mut addresses = endpoints.iter().map(|endpoint| endpoint.address.text.as_str());
-        !self.cluster.is_fixed
-            && addresses.any(|other| other != address && self.cluster.has_answered(other))
+    fn changes(cluster: &ClusterId, answers: &[Answer], voters: &Voters) -> bool {
+        let epoch = cluster.epoch();
+        cluster.count(answers, voters);
+        cluster.check(epoch).is_err()
     }
 
-    /// Whether most endpoints belong to the cluster `id`, with which the endpoint `address` has answered.
-    async fn has_majority(&self, id: u64, address: &str) -> bool {
-        let request = pb::MemberListRequest { linearizable: false };
-        let request = Erased::new::<pb::MemberListResponse>(request);
-        let (options, token) = (CallOptions::default(), self.tokens.current());
-        let id_of = async |picked: Picked| {
-            let asking =
-                self.attempt(&picked, &options, token.as_ref(), Method::MemberList, &request, None);
-            cluster_of(timeout(SURVEY_TIMEOUT, asking).await.ok()?.ok()?.header())
-        };
-        let endpoints = self.balancer.endpoints();
-        let mut asked = Vec::new();
-        for endpoint in endpoints.iter().filter(|endpoint| endpoint.address.text != address) {
-            if let Some(sender) = endpoint.sender() {
-                asked.push(id_of(Picked { endpoint: endpoint.clone(), sender }));
-            }
+    #[test]
+    fn a_confirmed_id_changes_only_for_a_majority_with_a_raised_revision() {
+        for (seen, from, revision, is_restore) in [
+            (5, "ab", 1_000_001, true),
+            (5, "ab", 1_000_000, false),
+            (5, "a", 9_000_000, false),
+            (2_000_000, "abc", 2_000_001, true),
+            (2_000_000, "abc", 2_000_000, false),
+        ] {
+            // The highest revision comes from an endpoint that has answered before.
+            let cluster = after("ab", 1);
+            let (address, header) = &answers("a", 1, seen)[0];
+            cluster.accept(address, header, || voters("abc", 3)).expect("the same ID");
+            let has_changed = changes(&cluster, &answers(from, 2, revision), &voters("abc", 3));
+            assert_eq!(has_changed, is_restore, "{seen}, then {revision} from {from}");
         }
-        let others = join_all(asked).await.into_iter().filter(|other| *other == Some(id)).count();
-        2 * (others + 1) > endpoints.len()
     }
-}
 
-fn cluster_of(header: Option<&pb::ResponseHeader>) -> Option<u64> {
-    header.map(|header| header.cluster_id).filter(|id| *id != 0)
+    #[test]
+    fn a_majority_corrects_the_first_id_once() {
+        let (cluster, all) = (after("a", 9), voters("abc", 3));
+        assert!(!changes(&cluster, &answers("b", 2, 1), &all));
+        assert!(!changes(&cluster, &answers("bx", 2, 1), &all), "x is not listed");
+        assert!(changes(&cluster, &answers("bc", 2, 1), &all));
+        assert!(!changes(&cluster, &answers("abc", 1, 9), &all));
+    }
+
+    #[test]
+    fn the_only_endpoint_in_use_is_no_majority_of_three() {
+        let cluster = after("a", 9);
+        assert!(!changes(&cluster, &answers("b", 2, 1), &voters("b", 3)));
+        cluster.count(&answers("a", 1, 9), &voters("a", 3));
+        assert!(!cluster.is_confirmed());
+    }
 }

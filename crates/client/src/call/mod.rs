@@ -14,12 +14,14 @@ pub(crate) mod hub;
 pub(crate) mod link;
 mod login;
 pub(crate) mod method;
+mod survey;
 pub(crate) mod token;
 mod unary;
 
 pub(crate) use unary::{CALLER, Via};
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use etch_api::{API_VERSION, Method};
@@ -52,6 +54,8 @@ pub struct CallOptions {
     pub(crate) skip_damaged: bool,
     /// Whether reads and watches move from a member without a leader to another member.
     pub(crate) seeks_leader: bool,
+    /// Whether even a write is safe to repeat, and moves from a silent member to another member.
+    pub(crate) repeats: bool,
     /// For the task of a stream: the epoch with which the task ends.
     pub(crate) epoch: Epoch,
     /// A limit for the size of a unary response, in addition to the limit in the configuration.
@@ -99,6 +103,8 @@ pub(crate) struct Core {
     pub balancer: Balancer,
     pub tokens: Tokens,
     pub cluster: ClusterId,
+    /// The length of the whole list, if the endpoints are a selection from a list. Otherwise zero.
+    pub listed_endpoints: AtomicUsize,
     /// The runtime that has created the client, and runs all its tasks.
     pub runtime: Handle,
     closed: watch::Sender<bool>,
@@ -110,6 +116,7 @@ impl Core {
             tokens: Tokens::new(&config),
             config,
             cluster: ClusterId::new(balancer.dialer.is_typed),
+            listed_endpoints: AtomicUsize::new(0),
             runtime: balancer.runtime.clone(),
             balancer,
             closed: watch::channel(false).0,

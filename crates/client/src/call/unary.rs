@@ -27,6 +27,10 @@ use crate::net::balancer::Picked;
 use crate::net::endpoint::Endpoint;
 use crate::net::wire::WireError;
 
+/// How long a call with [`CallOptions::repeats`] waits for a member before it tries another member.
+/// The time doubles with each silent attempt, so that the call also succeeds on a slow cluster.
+const FIRST_PATIENCE: Duration = Duration::from_secs(2);
+
 tokio::task_local! {
     /// Set in a task that outlives its caller. Once the caller has dropped the `Arc`, the task still
     /// gets the response to a request that was sent, but sends no further request.
@@ -63,9 +67,22 @@ struct RetryState<'a> {
     dismissed: &'a AtomicBool,
     attempts: u32,
     renewals: u32,
+    /// How long the next attempt may wait for its response, if that time is limited.
+    patience: Option<Duration>,
     avoid: Option<Arc<Endpoint>>,
     /// The call's span, which records each attempt's endpoint.
     span: &'a tracing::Span,
+}
+
+impl RetryState<'_> {
+    /// Completes when the attempt on `picked` has used up its time.
+    async fn until_impatient(&mut self, picked: &Picked) -> Attempt {
+        let Some(patience) = self.patience else { return std::future::pending().await };
+        tokio::time::sleep(patience).await;
+        self.patience = Some(patience * 2);
+        picked.endpoint.suspect();
+        Attempt::Lost("no response in time".into())
+    }
 }
 
 impl Core {
@@ -135,6 +152,7 @@ impl Core {
         span: &tracing::Span,
     ) -> Result<Box<dyn ErasedResponse>> {
         self.check_size(request.message.len())?;
+        let call = Call { is_repeatable: call.is_repeatable || options.repeats, ..call };
         let limit = options.timeout.map(|timeout| Instant::now() + timeout.min(DURATION_MAX));
         let sent = AtomicBool::new(false);
         let dismissed = AtomicBool::new(false);
@@ -143,6 +161,8 @@ impl Core {
             dismissed: &dismissed,
             attempts: 0,
             renewals: 0,
+            patience: (options.repeats && self.balancer.endpoints().len() > 1)
+                .then_some(FIRST_PATIENCE),
             avoid: None,
             span,
         };
@@ -228,8 +248,13 @@ impl Core {
             // Mark the request as sent before the attempt, so that a timeout during the attempt
             // reports that a write may have happened.
             let before = retry.sent.swap(true, Ordering::Relaxed);
-            let answer =
-                self.attempt(&picked, options, token.as_ref(), call.method, request, limit).await;
+            let attempt =
+                self.attempt(&picked, options, token.as_ref(), call.method, request, limit);
+            let answer = tokio::select! {
+                biased;
+                answer = attempt => answer,
+                silent = retry.until_impatient(&picked) => Err(silent),
+            };
             let failed = match answer {
                 Ok(answer) => return self.accept(answer, &picked).await,
                 Err(failed) => failed,
@@ -289,7 +314,8 @@ impl Core {
             }
             Attempt::Refused(error) => {
                 let unavailable = error.code() == Code::Unavailable;
-                if unavailable {
+                // A refusal has no cluster ID, so the caller may want to hear another member.
+                if unavailable || options.repeats {
                     picked.endpoint.suspect();
                 }
                 let again = self.is_for_voters(&error) || (unavailable && repeatable);

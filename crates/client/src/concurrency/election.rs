@@ -15,7 +15,10 @@ use crate::pb::{self, response_op::Response};
 use crate::watch::WatchStream;
 use crate::{EtcdError, EventType};
 
-/// A leader election among the sessions that use the same name.
+/// A create revision that no key has. A missing key has the create revision zero.
+const NO_REVISION: i64 = -1;
+
+/// A leader election among the sessions that use the same name, and among the tasks of each session.
 ///
 /// ```
 /// use etch_client::concurrency::{Election, Session};
@@ -71,16 +74,25 @@ impl Election {
         Election { session: session.clone(), prefix }
     }
 
-    /// Campaigns with a value, and waits until elected. Dropping the future withdraws the candidate.
+    /// Campaigns with a value, and waits until elected.
+    ///
+    /// A session has one candidate at a time. A second call of the same session waits until the first
+    /// call has failed or its [`Leadership`] has resigned, so a task that campaigns twice waits for
+    /// itself. Use [`Leadership::proclaim`] to change the value.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The candidate is then withdrawn, and the next call begins at the end of the queue.
     pub async fn campaign(&self, value: impl IntoBytes) -> Result<Leadership> {
         let value = value.into_bytes();
-        self.session.check()?;
         let key = lock_queue::key(&self.prefix, self.session.lease());
+        let local = self.session.lock_locally(&key).await?;
         let election = self.clone();
         let mine = key.clone();
         let wanted = value.clone();
         let joining = async move { election.join_queue(mine, wanted).await };
         let (mut leadership, before) = join_queue(&self.session, &key, joining).await?;
+        leadership.cleanup.local = Some(local);
         if before.is_some_and(|before| before != value) {
             leadership.proclaim(value).await?;
         }
@@ -105,18 +117,22 @@ impl Election {
             created = kv.create_revision;
             before = Some(kv.value.clone());
         }
-        let mut leadership = self.resume(key, created);
-        leadership.header = answer.header.unwrap_or_default();
-        Ok((leadership, before))
+        let cleanup = Cleanup::new(&self.session, key.clone(), created);
+        let header = answer.header.unwrap_or_default();
+        Ok((Leadership { key, created, header, cleanup }, before))
     }
 
     /// Resumes a leadership that was [kept](Leadership::keep). The session must have the same lease.
+    ///
+    /// The result does not lead if the key is gone, or if another task of the session already leads or
+    /// is a candidate with that key. Call [`Leadership::proclaim`] to find out.
     pub fn resume(&self, key: impl IntoBytes, created: i64) -> Leadership {
         let key = key.into_bytes();
-        let cleanup = Cleanup::new(&self.session, key.clone(), created);
-        self.session.changes().take_back(&key);
-        let header = pb::ResponseHeader::default();
-        Leadership { key, created, header, cleanup }
+        let local = self.session.local_locks().resume(&key);
+        let created = if local.is_some() { created } else { NO_REVISION };
+        let mut cleanup = Cleanup::new(&self.session, key.clone(), created);
+        cleanup.local = local;
+        Leadership { key, created, header: pb::ResponseHeader::default(), cleanup }
     }
 
     /// Returns the leader's key and value, or [`Error::NotLeading`] if there is no leader.
@@ -126,7 +142,8 @@ impl Election {
         read.kvs.into_iter().next().ok_or(Error::NotLeading)
     }
 
-    /// Streams the leader's key and value as they change. Intermediate states may be skipped.
+    /// Streams the leader's key and value as they change. Intermediate states may be skipped. It is
+    /// safe to cancel a wait for the next item.
     ///
     /// ```
     /// use etch_client::concurrency::{Election, Session};
@@ -194,6 +211,8 @@ impl Leadership {
         let answer = client.txn().when(self.is_leader()).then(announce).await?;
         if !answer.succeeded {
             self.cleanup.disarm();
+            // The key is gone, so the session may campaign again while this value still exists.
+            self.cleanup.local = None;
             return Err(Error::NotLeading);
         }
         self.header = answer.header.unwrap_or_default();
@@ -201,15 +220,19 @@ impl Leadership {
     }
 
     /// Resigns, and waits until the leader's key is deleted.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The key is then deleted in the background.
     pub async fn resign(self) -> Result<()> {
         self.cleanup.now().await
     }
 
     /// Keeps leading until the session ends, but no longer keeps the session alive. Returns the key and
     /// revision for [`Election::resume`].
-    pub fn keep(mut self) -> (Bytes, i64) {
+    pub fn keep(self) -> (Bytes, i64) {
         self.cleanup.keep();
-        (self.key.clone(), self.created)
+        (self.key, self.created)
     }
 }
 

@@ -1,4 +1,5 @@
-//! The locks in memory by which the tasks of one session take turns at a distributed lock.
+//! The locks in memory by which the tasks of one session take turns at a lock or an election. The
+//! tasks share one key in the wait queue, so the server cannot tell them apart.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -8,7 +9,7 @@ use bytes::Bytes;
 /// A held local lock.
 pub(super) type LocalGuard = tokio::sync::OwnedMutexGuard<()>;
 
-/// The local locks of a session, by the prefix of their distributed lock.
+/// The local locks of a session, by the session's key in the wait queue.
 #[derive(Default)]
 pub(super) struct LocalLocks(Mutex<State>);
 
@@ -16,7 +17,7 @@ pub(super) struct LocalLocks(Mutex<State>);
 struct State {
     /// A lock lives for as long as a task holds it or waits for it.
     locks: HashMap<Bytes, Weak<tokio::sync::Mutex<()>>>,
-    kept: Vec<LocalGuard>,
+    kept: HashMap<Bytes, LocalGuard>,
 }
 
 impl LocalLocks {
@@ -24,23 +25,29 @@ impl LocalLocks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the lock for `prefix`. Tasks get the lock in the order in which they ask.
-    pub fn get(&self, prefix: &Bytes) -> Arc<tokio::sync::Mutex<()>> {
+    /// Returns the lock for `key`. Tasks get the lock in the order in which they ask.
+    pub fn get(&self, key: &Bytes) -> Arc<tokio::sync::Mutex<()>> {
         let locks = &mut self.state().locks;
-        if let Some(lock) = locks.get(prefix).and_then(Weak::upgrade) {
+        if let Some(lock) = locks.get(key).and_then(Weak::upgrade) {
             return lock;
         }
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);
         }
         let lock = Arc::default();
-        locks.insert(prefix.clone(), Arc::downgrade(&lock));
+        locks.insert(key.clone(), Arc::downgrade(&lock));
         lock
     }
 
-    /// Holds a lock until the session is dropped.
-    pub fn keep(&self, guard: LocalGuard) {
-        self.state().kept.push(guard);
+    /// Holds the lock for `key` until [`LocalLocks::resume`], or until the session is dropped.
+    pub fn keep(&self, key: Bytes, guard: LocalGuard) {
+        self.state().kept.insert(key, guard);
+    }
+
+    /// Takes the lock for `key` if it is kept or free.
+    pub fn resume(&self, key: &Bytes) -> Option<LocalGuard> {
+        let kept = self.state().kept.remove(key);
+        kept.or_else(|| self.get(key).try_lock_owned().ok())
     }
 }
 

@@ -1,7 +1,5 @@
 //! A distributed lock.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use etch_api::lock_queue;
 
@@ -13,8 +11,8 @@ use crate::header::HasHeader;
 use crate::kv::{Compare, Comparison, SortTarget, get, put};
 use crate::pb::{self, response_op::Response};
 
-/// A distributed lock, which excludes other tasks of the same session only if it comes from
-/// [`Mutex::exclusive`]. The session with the oldest key under the prefix holds the lock.
+/// A distributed lock, which excludes other sessions and the other tasks of its own session. The session
+/// with the oldest key under the prefix holds the lock.
 ///
 /// The lock ends with the session's lease, and a paused process does not notice that at once. So pass
 /// [`Guard::fencing`] to the protected resource, which must refuse lower numbers than it has seen, or guard
@@ -35,8 +33,8 @@ use crate::pb::{self, response_op::Response};
 pub struct Mutex {
     session: Session,
     prefix: Bytes,
-    /// Whether an attempt first takes the session's local lock.
-    is_exclusive: bool,
+    /// The session's key in the wait queue.
+    key: Bytes,
 }
 
 /// A held lock, which keeps its session alive. Dropping the guard, on any thread, unlocks in the
@@ -62,40 +60,24 @@ pub struct Guard {
     created: i64,
     header: pb::ResponseHeader,
     cleanup: Cleanup,
-    /// Declared after `cleanup`, so that the key's deletion begins before the next task can reuse the key.
-    local: Option<LocalGuard>,
 }
 
 impl Mutex {
-    /// Creates a handle for the lock called `name`, which does not exclude other tasks of the same
-    /// session. Use [`Mutex::exclusive`] unless you need that.
-    ///
-    /// As in Go, all attempts of one session share a key, so a session can lock twice. The key is
-    /// deleted when any of the session's guards is unlocked, or when the last guard or pending attempt
-    /// is dropped.
-    pub fn new(session: &Session, name: impl IntoBytes) -> Mutex {
-        let prefix = lock_queue::prefix(&name.into_bytes());
-        Mutex { session: session.clone(), prefix, is_exclusive: false }
-    }
-
-    /// Creates a handle for the lock called `name`, which has one guard at a time. It excludes other
-    /// sessions, and all other `exclusive` attempts of the same session. A task that locks twice
-    /// therefore waits for itself.
+    /// Creates a handle for the lock called `name`, which has one guard at a time. A task that locks
+    /// twice therefore waits for itself.
     pub fn exclusive(session: &Session, name: impl IntoBytes) -> Mutex {
-        Mutex { is_exclusive: true, ..Mutex::new(session, name) }
+        let prefix = lock_queue::prefix(&name.into_bytes());
+        let key = lock_queue::key(&prefix, session.lease());
+        Mutex { session: session.clone(), prefix, key }
     }
 
-    /// Waits for the lock. Dropping the future leaves the wait queue.
+    /// Waits for the lock. Fails if the session is lost, even if the lock becomes free at that moment.
     ///
-    /// Fails if the session is lost, even if the lock becomes free at that moment.
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The call then leaves the wait queue, and the next call begins at its end.
     pub async fn lock(&self) -> Result<Guard> {
-        self.session.check()?;
-        let local = match self.local_lock() {
-            Some(lock) => {
-                Some(self.session.unless_lost(async { Ok(lock.lock_owned().await) }).await?)
-            }
-            None => None,
-        };
+        let local = self.session.lock_locally(&self.key).await?;
         let (mut guard, is_first) = self.join(local).await?;
         if !is_first {
             guard.header =
@@ -105,36 +87,34 @@ impl Mutex {
     }
 
     /// Takes the lock if it is free; [`Error::Locked`] if not.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. If the call has already got the lock, it is released in the background.
     pub async fn try_lock(&self) -> Result<Guard> {
         self.session.check()?;
-        let local = self.local_lock().map(|lock| lock.try_lock_owned().map_err(|_| Error::Locked));
-        let (guard, is_first) = self.join(local.transpose()?).await?;
+        let local = self.session.local_locks().get(&self.key).try_lock_owned();
+        let (guard, is_first) = self.join(local.map_err(|_| Error::Locked)?).await?;
         if is_first {
             return Ok(guard);
         }
-        guard.cleanup.withdraw().await?;
+        guard.unlock().await?;
         Err(Error::Locked)
-    }
-
-    fn local_lock(&self) -> Option<Arc<tokio::sync::Mutex<()>>> {
-        self.is_exclusive.then(|| self.session.local_locks().get(&self.prefix))
     }
 
     /// Adds the session's key to the lock's wait queue. Also returns whether the key is first in
     /// the queue, and so holds the lock.
-    async fn join(&self, local: Option<LocalGuard>) -> Result<(Guard, bool)> {
-        let key = lock_queue::key(&self.prefix, self.session.lease());
-        let mutex = self.clone();
-        let mine = key.clone();
-        let asking = async move { mutex.ask(mine).await };
-        let (mut guard, is_first) = join_queue(&self.session, &key, asking).await?;
-        guard.local = local;
+    async fn join(&self, local: LocalGuard) -> Result<(Guard, bool)> {
+        let (mut guard, is_first) =
+            join_queue(&self.session, &self.key, self.clone().ask()).await?;
+        guard.cleanup.local = Some(local);
         // The response may have been on its way for longer than the TTL.
         self.session.check()?;
         Ok((guard, is_first))
     }
 
-    async fn ask(&self, key: Bytes) -> Result<(Guard, bool)> {
+    async fn ask(self) -> Result<(Guard, bool)> {
+        let key = self.key.clone();
         let owner = || get(&self.prefix).first(SortTarget::Create);
         let answer = self
             .session
@@ -153,7 +133,7 @@ impl Mutex {
         let is_first = first_created(&answer, 1)? == created;
         let cleanup = Cleanup::new(&self.session, key.clone(), created);
         let header = answer.header.unwrap_or_default();
-        Ok((Guard { key, created, header, cleanup, local: None }, is_first))
+        Ok((Guard { key, created, header, cleanup }, is_first))
     }
 }
 
@@ -194,15 +174,16 @@ impl Guard {
     }
 
     /// Unlocks, and waits until the key is deleted.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The key is then deleted in the background.
     pub async fn unlock(self) -> Result<()> {
         self.cleanup.now().await
     }
 
     /// Keeps the lock until the session ends, but no longer keeps the session alive.
-    pub fn keep(mut self) {
+    pub fn keep(self) {
         self.cleanup.keep();
-        if let Some(local) = self.local.take() {
-            self.session().local_locks().keep(local);
-        }
     }
 }

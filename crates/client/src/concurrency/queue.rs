@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::sync::watch;
 use tracing::Instrument;
 
 use super::Session;
+use super::local::LocalGuard;
 use crate::call::CALLER;
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -27,20 +29,22 @@ const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Runs the request that creates a session's key in a wait queue. If the future is dropped, a
 /// request that was already sent completes in the background and its result is dropped. Dropping a
 /// `T` must therefore delete the key.
+///
+/// No other task of the session may use `key`: the caller holds its local lock, or the key is unique.
 pub(crate) async fn join_queue<T: Send + 'static>(
     session: &Session,
     key: &Bytes,
     request: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    let turn = session.changes().turn(key).await;
+    session.unless_lost(session.changes().until_idle(key).map(Ok)).await?;
+    let turn = session.changes().begin(key);
     let deletion = Deletion::new(session, key.clone(), None);
     if let Some(created) = session.changes().unconfirmed_delete(key) {
         // The request would reuse a key that the earlier deletion can still remove.
         Deletion { created: Some(created), ..deletion.clone() }.attempt().await?;
     }
     // If the response is lost, the key may exist with an unknown create revision.
-    let mut cleanup =
-        Cleanup { session: session.clone(), deletion, armed: false, is_holder: false };
+    let mut cleanup = Cleanup { session: session.clone(), deletion, armed: false, local: None };
     let caller = Arc::new(());
     let request = CALLER.scope(Arc::downgrade(&caller), request);
     let joining = async move {
@@ -56,29 +60,21 @@ pub(crate) async fn join_queue<T: Send + 'static>(
     joined.map_or(Err(Error::Closed), |(result, _turn)| result)
 }
 
-/// Tracks the holders and running requests of each wait queue key of a session. Concurrent lock or
-/// campaign calls of one session share a key.
+/// Tracks the running requests for each wait queue key of a session. They can outlast the task that
+/// has started them, and the session's next attempt at the same lock uses the same key.
 #[derive(Clone, Default)]
 pub(super) struct KeyChanges(Arc<watch::Sender<HashMap<Bytes, KeyUse>>>);
 
 #[derive(Default, PartialEq)]
 struct KeyUse {
-    /// Whether a request that creates or finds the key is running. A delete waits for that request,
-    /// which may add a holder of the key.
-    is_joining: bool,
-    /// The number of running deletes of the key. A call waits for zero before it joins the queue,
-    /// because it would otherwise reuse a key that is about to be deleted.
-    deletes: usize,
-    /// The create revision of each [`Cleanup`] that holds the key.
-    holders: Vec<i64>,
-    /// The key's create revision, if [`Cleanup::keep`] has kept the key until the session ends.
-    kept: Option<i64>,
+    /// The number of running requests that create or delete the key.
+    requests: usize,
     /// The create revision in a deletion that has had no response, and so may still be applied.
     unconfirmed_delete: Option<i64>,
 }
 
-/// A guard that marks a join or delete request for a key as running, until the guard is dropped.
-pub(super) struct KeyChange(KeyChanges, Bytes, fn(&mut KeyUse));
+/// A guard that marks a request for a key as running, until the guard is dropped.
+struct KeyChange(KeyChanges, Bytes);
 
 impl KeyChanges {
     fn update(&self, key: &Bytes, change: impl FnOnce(&mut KeyUse)) {
@@ -91,83 +87,51 @@ impl KeyChanges {
         });
     }
 
-    async fn wait_for(&self, key: &Bytes, is_met: impl Fn(&KeyUse) -> bool) {
+    /// Waits until no request for the key is running.
+    async fn until_idle(&self, key: &Bytes) {
+        let is_idle = |used: &KeyUse| used.requests == 0;
         // The wait cannot fail, because `self` owns the channel's sender.
-        let _ = self.0.subscribe().wait_for(|keys| keys.get(key).is_none_or(&is_met)).await;
-    }
-
-    /// Returns whether any call of the session holds the key. If `created` is given, only holders
-    /// with that create revision count. No call can join while the caller has a guard from
-    /// `begin_delete`, so the result stays valid for that long.
-    async fn is_held(&self, key: &Bytes, created: Option<i64>) -> bool {
-        self.wait_for(key, |used| !used.is_joining).await;
-        let is_same = |holder: &i64| created.is_none_or(|created| created == *holder);
-        self.0
-            .borrow()
-            .get(key)
-            .is_some_and(|used| used.holders.iter().chain(&used.kept).any(is_same))
+        let _ = self.0.subscribe().wait_for(|keys| keys.get(key).is_none_or(is_idle)).await;
     }
 
     fn unconfirmed_delete(&self, key: &Bytes) -> Option<i64> {
         self.0.borrow().get(key)?.unconfirmed_delete
     }
 
-    fn begin_delete(&self, key: &Bytes) -> KeyChange {
-        self.update(key, |used| used.deletes += 1);
-        KeyChange(self.clone(), key.clone(), |used| used.deletes -= 1)
-    }
-
-    /// Waits until no request for the key is running, and then marks a join request as running.
-    async fn turn(&self, key: &Bytes) -> KeyChange {
-        let is_free = |used: &KeyUse| !used.is_joining && used.deletes == 0;
-        let mut has_begun = false;
-        while !has_begun {
-            self.wait_for(key, is_free).await;
-            self.update(key, |used| {
-                has_begun = is_free(used);
-                used.is_joining |= has_begun;
-            });
-        }
-        KeyChange(self.clone(), key.clone(), |used| used.is_joining = false)
-    }
-
-    /// Undoes [`Cleanup::keep`] for `key`, so that the key is deleted again when its last guard is
-    /// dropped.
-    pub(super) fn take_back(&self, key: &Bytes) {
-        self.update(key, |used| used.kept = None);
+    fn begin(&self, key: &Bytes) -> KeyChange {
+        self.update(key, |used| used.requests += 1);
+        KeyChange(self.clone(), key.clone())
     }
 }
 
 impl Drop for KeyChange {
     fn drop(&mut self) {
-        self.0.update(&self.1, self.2);
+        self.0.update(&self.1, |used| used.requests -= 1);
     }
 }
 
 /// A guard for a session's key in the wait queue of a lock or an election. Dropping the guard
 /// deletes the key, so that a canceled future leaves no key behind. The key stays if the guard was
-/// disarmed, or if another call of the session holds the key.
+/// disarmed.
 pub(crate) struct Cleanup {
     /// Keeps the lease alive, and with it the key.
     session: Session,
     deletion: Deletion,
     armed: bool,
-    /// Whether this guard is registered as a holder of the key.
-    is_holder: bool,
+    /// Keeps the session's other tasks from using the key until its deletion has begun.
+    pub(super) local: Option<LocalGuard>,
 }
 
 debug_fields!(Cleanup { deletion, armed });
 
 impl Cleanup {
-    /// Creates a guard for the key with create revision `created`, and registers the guard as a
-    /// holder of the key.
+    /// Creates a guard for the key with create revision `created`.
     pub fn new(session: &Session, key: Bytes, created: i64) -> Cleanup {
-        session.changes().update(&key, |used| used.holders.push(created));
         Cleanup {
             session: session.clone(),
             deletion: Deletion::new(session, key, Some(created)),
             armed: true,
-            is_holder: true,
+            local: None,
         }
     }
 
@@ -176,29 +140,12 @@ impl Cleanup {
         &self.session
     }
 
-    /// Unregisters this guard as a holder of the key, and returns the key's create revision.
-    fn leave(&mut self) -> Option<i64> {
-        let created = self.deletion.created.filter(|_| std::mem::take(&mut self.is_holder))?;
-        self.deletion.update(|used| {
-            if let Some(at) = used.holders.iter().position(|holder| *holder == created) {
-                used.holders.swap_remove(at);
-            }
-        });
-        Some(created)
-    }
-
-    /// Keeps the key until the session ends, even if other guards of the same key are dropped.
-    pub fn keep(&mut self) {
-        self.deletion.update(|used| used.kept = used.kept.max(self.deletion.created));
+    /// Keeps the key and its local lock until the session ends.
+    pub fn keep(mut self) {
         self.disarm();
-    }
-
-    /// Deletes the key now, unless another call of the session holds it.
-    pub async fn withdraw(mut self) -> Result<()> {
-        let _change = self.deletion.begin();
-        let created = self.leave();
-        self.armed = !self.deletion.changes.is_held(&self.deletion.key, created).await;
-        if self.armed { self.now().await } else { Ok(()) }
+        if let Some(local) = self.local.take() {
+            self.session.local_locks().keep(self.deletion.key.clone(), local);
+        }
     }
 
     /// Prevents this guard from deleting the key on drop.
@@ -206,38 +153,26 @@ impl Cleanup {
         self.armed = false;
     }
 
-    /// Deletes the key now.
-    pub async fn now(self) -> Result<()> {
-        let _change = self.deletion.begin();
-        // Declare `this` after `_change`, so that `this` is dropped first if the future is
-        // canceled. Its `Drop` then starts the background delete while `_change` still keeps other
-        // calls from reusing the key.
-        let mut this = self;
-        let created = this.leave();
-        this.deletion.update(|used| used.kept = used.kept.filter(|kept| Some(*kept) != created));
+    /// Deletes the key now. If that fails, or if the future is dropped, the deletion continues in
+    /// the background.
+    pub async fn now(mut self) -> Result<()> {
         // A second attempt goes to another member.
-        let attempts = if this.deletion.client.endpoints().len() > 1 { 2 } else { 1 };
-        let done = this.deletion.run(attempts, Duration::ZERO).await;
-        this.armed = done.is_err() && this.armed;
+        let attempts = if self.deletion.client.endpoints().len() > 1 { 2 } else { 1 };
+        let done = self.deletion.run(attempts, Duration::ZERO).await;
+        self.armed &= done.is_err();
         done
     }
 }
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        let created = self.leave();
         if !self.armed || self.deletion.client.is_closed() {
             return;
         }
-        let leaving = self.deletion.begin();
+        let leaving = self.deletion.changes.begin(&self.deletion.key);
         let client = self.deletion.client.with_timeout(CLEANUP_TIMEOUT);
         let mut deletion = Deletion { client, ..self.deletion.clone() };
         self.deletion.client.core.runtime.spawn(async move {
-            // A failed or canceled lock attempt must not delete the key while another call of the
-            // same session holds it.
-            if deletion.changes.is_held(&deletion.key, created).await {
-                return;
-            }
             if let Err(error) = deletion.run(CLEANUP_ATTEMPTS, CLEANUP_RETRY_DELAY).await {
                 tracing::warn!(key = ?deletion.key, %error, "a key was left behind; it goes with its lease");
             }
@@ -270,10 +205,6 @@ impl Deletion {
             lease: session.lease(),
             created,
         }
-    }
-
-    fn begin(&self) -> KeyChange {
-        self.changes.begin_delete(&self.key)
     }
 
     fn update(&self, change: impl FnOnce(&mut KeyUse)) {

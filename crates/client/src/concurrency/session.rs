@@ -4,15 +4,17 @@ use std::future::IntoFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::local::LocalLocks;
+use super::local::{LocalGuard, LocalLocks};
 use super::queue::KeyChanges;
 use crate::call::cluster_id::Epoch;
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::{Error, EtcdError, Result};
 use crate::kv::BoxFuture;
 use crate::lease::{LeaseProbe, expiry_timer};
 
@@ -90,7 +92,8 @@ impl SessionBuilder {
         self
     }
 
-    /// Uses an existing lease, for example that of an earlier process.
+    /// Uses an existing lease, for example that of an earlier process. Two sessions with the same lease
+    /// do not exclude each other, so the earlier session must have ended.
     pub fn lease(mut self, id: i64) -> SessionBuilder {
         self.lease = Some(id);
         self
@@ -156,6 +159,8 @@ impl Session {
     /// lost first, the function is canceled and the reason is returned. If only the closing fails,
     /// the function's result is returned, and the lease expires.
     ///
+    /// The call is as safe to cancel as the function. The session is then dropped.
+    ///
     /// ```
     /// use etch_client::concurrency::{Mutex, Session};
     ///
@@ -208,6 +213,13 @@ impl Session {
         &self.0.local_locks
     }
 
+    /// Waits until no other task of the session uses the wait queue key `key`. Fails if the session
+    /// is lost.
+    pub(super) async fn lock_locally(&self, key: &Bytes) -> Result<LocalGuard> {
+        self.check()?;
+        self.unless_lost(self.local_locks().get(key).lock_owned().map(Ok)).await
+    }
+
     /// Whether the lease may have expired, or is no longer renewed. The answer comes from the clock,
     /// so it is also right after a pause of the thread or process. A lost session stays lost.
     pub fn is_lost(&self) -> bool {
@@ -215,6 +227,10 @@ impl Session {
     }
 
     /// Resolves when the session [is lost](Session::is_lost), with the reason.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. A later call returns the same reason.
     pub async fn lost(&self) -> Error {
         let mut is_keeping = self.0.is_keeping.clone();
         loop {
@@ -249,7 +265,12 @@ impl Session {
     }
 
     /// Ends the session: the lease is revoked, and its keys are deleted. That also ends the locks of
-    /// its guards. If the future is dropped, the lease is revoked in the background.
+    /// its guards. If a member fails or does not answer within 2 s, the call tries another member. It
+    /// gives up after the TTL.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The lease is then revoked in the background.
     pub async fn close(self) -> Result<()> {
         self.0.stop(Error::LeaseLost(self.lease()));
         // The task is canceled only when the runtime ends.
@@ -288,21 +309,30 @@ impl Inner {
         // Use the TTL as the timeout of the revocation: after the TTL, the lease has expired
         // anyway.
         let limit = Duration::from_secs(self.ttl.unsigned_abs());
-        let client = self.client.with_timeout(limit);
+        let client = self.client.repeating().with_timeout(limit);
         let lease = self.lease;
         async move {
-            match client.lease_revoke(lease).await {
-                // An error has no cluster ID, so it may come from a member that was wiped.
-                Err(error) if error.is(crate::EtcdError::LeaseNotFound) => {
-                    if client.lease_time_to_live(lease).await?.ttl < 0 {
-                        Ok(())
-                    } else {
-                        Err(error)
-                    }
+            // A member that was wiped knows no lease, so its answer leads to another attempt.
+            for _ in 1..client.endpoints().len() {
+                match revoke(&client, lease).await {
+                    Err(Error::ClusterMismatch { .. }) => {}
+                    Err(error) if error.is(EtcdError::LeaseNotFound) => {}
+                    done => return done,
                 }
-                other => other.map(drop),
             }
+            revoke(&client, lease).await
         }
+    }
+}
+
+/// Revokes a lease. Also succeeds if the client's cluster confirms that the lease is gone.
+async fn revoke(client: &Client, lease: i64) -> Result<()> {
+    match client.lease_revoke(lease).await {
+        // An error has no cluster ID, so it may come from a member that was wiped.
+        Err(error) if error.is(EtcdError::LeaseNotFound) => {
+            if client.lease_time_to_live(lease).await?.ttl < 0 { Ok(()) } else { Err(error) }
+        }
+        other => other.map(drop),
     }
 }
 

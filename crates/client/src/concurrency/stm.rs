@@ -98,6 +98,10 @@ impl StmBuilder {
     ///
     /// If the function fails, nothing is written. A failed commit is not retried, since it [may have
     /// happened](Error::may_have_happened).
+    ///
+    /// # Cancel safety
+    ///
+    /// A canceled call writes either everything or nothing, and the caller does not learn which.
     pub async fn run<T, F, R>(self, mut apply: F) -> Result<(T, pb::TxnResponse)>
     where
         F: FnMut(Stm) -> R,

@@ -125,7 +125,7 @@ impl Shared {
 
     async fn begin(&self) -> Result<OwnerSession> {
         let session = Session::new(&self.client).ttl(TTL).await?;
-        let revocations = self.client.seeking_leader().watch(&self.prefix).prefix().await?;
+        let revocations = self.client.watch(&self.prefix).prefix().await?;
         self.cache.reset(Some(session.clone()));
         Ok(OwnerSession { session, revocations })
     }
@@ -233,7 +233,7 @@ impl Shared {
             return Ok(());
         }
         let from = answer.revision() + 1;
-        let mut watch = client.seeking_leader().watch(&owner.key).rev(from).no_put().await?;
+        let mut watch = client.watch(&owner.key).rev(from).no_put().await?;
         match watch.next().await.unwrap_or(Err(Error::Closed)) {
             Err(error) if error.is(EtcdError::Compacted) => Ok(()),
             other => other.map(|_| ()),

@@ -27,6 +27,8 @@ impl CoreWatcher {
         options: CallOptions,
         command: impl FnOnce(&mpsc::UnboundedSender<Command>) -> Command,
     ) {
+        // A member without a leader gets no events, so the stream must end there.
+        let options = CallOptions { seeks_leader: true, ..options };
         let core = self.core.clone();
         let hub = self.hub.clone();
         let run = |options, commands| Task::new(core, hub, options, commands).run();

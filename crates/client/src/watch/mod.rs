@@ -143,6 +143,10 @@ impl WatchStream {
     }
 
     /// The next response; `None` once the watch has ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. No response is lost.
     pub async fn next(&mut self) -> Option<Result<WatchResponse>> {
         std::future::poll_fn(|cx| self.responses.poll_next(cx)).await
     }
@@ -235,7 +239,7 @@ impl Watch {
     }
 
     /// Ends the watch with the error "no leader" when the member that serves the watch has no
-    /// leader.
+    /// leader. Without this option, the watch moves to another member, or waits for a leader.
     pub fn require_leader(mut self) -> Watch {
         self.options.require_leader = true;
         self
@@ -261,8 +265,10 @@ impl IntoFuture for Watch {
 impl Client {
     /// Watches a key or a range.
     ///
-    /// After a lost connection the watch resumes on any endpoint, and delivers every event once and in order. It ends
-    /// with an error if its history is compacted, the server refuses it, a required leader is missing, its buffer
+    /// If its connection is lost or its member has no leader, the watch resumes on any endpoint. It delivers every event
+    /// once and in order. While no member has a leader, a new or running watch waits.
+    ///
+    /// The watch ends with an error if its history is compacted, the server refuses it, a required leader is missing, its buffer
     /// overflows with [`Overflow::Fail`], the cluster gets a new ID, or the client is closed.
     /// [`Client::follow_prefix`] continues after errors.
     pub fn watch(&self, key: impl IntoBytes) -> Watch {

@@ -27,7 +27,7 @@ fn a_session_ends_with_its_scope_and_tells_when_it_is_lost() {
         let session = Session::new(&client).ttl(10).await.expect("session");
         client.lease_revoke(session.lease()).await.expect("revoke");
         assert_eq!(session.lost().await, Error::LeaseLost(session.lease()));
-        let mutex = Mutex::new(&session, "m");
+        let mutex = Mutex::exclusive(&session, "m");
         assert!(matches!(mutex.lock().await.err(), Some(Error::LeaseLost(_))));
 
         let session = Session::new(&client).ttl(10).await.expect("session");
@@ -52,7 +52,7 @@ fn a_session_ends_even_if_its_close_is_dropped() {
         let client = server.client().await;
         let session = Session::new(&client).ttl(60).await.expect("session");
         let lease = session.lease();
-        let _lock = Mutex::new(&session, "holds the session, too");
+        let _lock = Mutex::exclusive(&session, "holds the session, too");
         {
             let mut closing = std::pin::pin!(session.close());
             // Poll the `close` future once, and then drop it.
@@ -103,7 +103,7 @@ fn places_in_line_bear_the_lease_as_go_writes_it() {
         for (lease, name) in [(0x2a, "2a"), (-0xff, "-ff")] {
             client.lease_grant(60).id(lease).await.expect("grant");
             let session = Session::new(&client).lease(lease).await.expect("session");
-            let guard = Mutex::new(&session, "lock").lock().await.expect("lock");
+            let guard = Mutex::exclusive(&session, "lock").lock().await.expect("lock");
             assert_eq!(&guard.key()[..], format!("lock/{name}").as_bytes());
             let leads = Election::new(&session, "vote").campaign("me").await.expect("elected");
             assert_eq!(&leads.key()[..], format!("vote/{name}").as_bytes());
@@ -126,7 +126,7 @@ fn a_lock_is_held_by_one_at_a_time_with_growing_numbers() {
             tasks.push(tokio::spawn(async move {
                 let session = Session::new(&client).ttl(20).await?;
                 for _ in 0..5 {
-                    let guard = Mutex::new(&session, "lock").lock().await?;
+                    let guard = Mutex::exclusive(&session, "lock").lock().await?;
                     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two at once");
                     assert!(last.swap(guard.fencing(), Ordering::SeqCst) < guard.fencing());
                     let fenced = client.txn().when(guard.is_owner()).then(put("data", "x"));
@@ -150,8 +150,8 @@ fn try_lock_and_dropped_waiters_leave_nothing_in_line() {
         let client = server.client().await;
         let one = Session::new(&client).ttl(20).await.expect("session");
         let two = Session::new(&client).ttl(20).await.expect("session");
-        let held = Mutex::new(&one, "l").lock().await.expect("lock");
-        let waiting = Mutex::new(&two, "l");
+        let held = Mutex::exclusive(&one, "l").lock().await.expect("lock");
+        let waiting = Mutex::exclusive(&two, "l");
         assert_eq!(waiting.try_lock().await.err(), Some(Error::Locked));
         let line = || async { client.get("l/").prefix().await.map(|all| all.count) };
         assert_eq!(line().await, Ok(1));
@@ -172,7 +172,7 @@ async fn stand(session: Session, campaigns: bool) -> Result<(), Error> {
     if campaigns {
         Election::new(&session, "l").campaign("me").await?.keep();
     } else {
-        Mutex::new(&session, "l").lock().await?.keep();
+        Mutex::exclusive(&session, "l").lock().await?.keep();
     }
     Ok(())
 }
@@ -219,7 +219,7 @@ fn who_stands_in_line_again_has_a_new_place() {
     each(async |server| {
         let client = server.client().await;
         let session = Session::new(&client).ttl(60).await.expect("session");
-        let mutex = Mutex::new(&session, "l");
+        let mutex = Mutex::exclusive(&session, "l");
         for _ in 0..20 {
             drop(mutex.lock().await.expect("lock"));
             let guard = mutex.lock().await.expect("lock");
@@ -232,56 +232,13 @@ fn who_stands_in_line_again_has_a_new_place() {
 }
 
 #[test]
-fn a_second_attempt_of_a_session_does_not_release_the_first() {
-    each(async |server| {
-        let client = server.client().await;
-        let session = Session::new(&client).ttl(60).await.expect("session");
-        let mutex = Mutex::new(&session, "l");
-        let first = mutex.lock().await.expect("lock");
-        drop(mutex.lock().await.expect("lock"));
-        // This call waits for any cleanup that dropping the second guard has started.
-        let third = mutex.lock().await.expect("lock");
-        assert_eq!(third.fencing(), first.fencing());
-        drop((first, third));
-        let kept = Mutex::new(&session, "kept");
-        let guard = kept.lock().await.expect("lock");
-        let fencing = guard.fencing();
-        guard.keep();
-        drop(kept.try_lock().await.expect("lock"));
-        assert_eq!(kept.lock().await.expect("lock").fencing(), fencing);
-        let other = Session::new(&client).ttl(60).await.expect("session");
-        drop(Mutex::new(&other, "l").lock().await.expect("the last drop releases it"));
-    });
-}
-
-#[test]
-fn a_drop_during_a_second_attempt_does_not_release_its_key() {
-    each(async |server| {
-        let proxy = Proxy::start(server.address()).await;
-        let client = crate::common::client(&proxy.endpoint).await;
-        let session = Session::new(&client).ttl(60).await.expect("session");
-        let mutex = Mutex::new(&session, "l");
-        let first = mutex.lock().await.expect("lock");
-        let fencing = first.fencing();
-        proxy.set(Mode::HoldReplies);
-        let mut second = Box::pin(mutex.lock());
-        assert!(second.as_mut().now_or_never().is_none());
-        drop(first);
-        proxy.set(Mode::Pass);
-        let _second = second.await.expect("lock");
-        // This call waits for any cleanup that dropping the first guard has started.
-        assert_eq!(mutex.lock().await.expect("lock").fencing(), fencing);
-    });
-}
-
-#[test]
 fn a_failed_try_lock_leaves_a_waiter_of_its_session_in_the_queue() {
     each(async |server| {
         let client = server.client().await;
         let one = Session::new(&client).ttl(60).await.expect("session");
         let two = Session::new(&client).ttl(60).await.expect("session");
-        let held = Mutex::new(&one, "l").lock().await.expect("lock");
-        let mutex = Mutex::new(&two, "l");
+        let held = Mutex::exclusive(&one, "l").lock().await.expect("lock");
+        let mutex = Mutex::exclusive(&two, "l");
         let mut waiter = Box::pin(mutex.lock());
         assert!(waiter.as_mut().now_or_never().is_none());
         let (locked, ()) = tokio::join!(waiter, async {
@@ -317,8 +274,8 @@ fn i11456_no_lock_after_the_own_lease_is_gone() {
         let proxy = Proxy::start(server.address()).await;
         let far = crate::common::client(&proxy.endpoint).await;
         let two = Session::new(&far).ttl(20).await.expect("session");
-        let held = Mutex::new(&one, "l").lock().await.expect("lock");
-        let mutex = Mutex::new(&two, "l");
+        let held = Mutex::exclusive(&one, "l").lock().await.expect("lock");
+        let mutex = Mutex::exclusive(&two, "l");
         let waiting = tokio::spawn(async move { mutex.lock().await.map(|guard| guard.fencing()) });
         until("both are in line", || async {
             client.get("l/").prefix().await.is_ok_and(|all| all.count == 2)

@@ -81,7 +81,7 @@ async fn survives(client: &Client, fates: Vec<Fate>) -> bool {
     let fates = VecDeque::from(fates).into();
     let faulty = Arc::new(Faulty { inner: client.kv(), fates, sent: <_>::default() });
     let session = Session::new(&client.with_kv(faulty.clone())).ttl(60).await.expect("session");
-    let mutex = Mutex::new(&session, "l");
+    let mutex = Mutex::exclusive(&session, "l");
     drop(mutex.lock().await);
     let guard = mutex.lock().await.expect("lock");
     let sent = faulty.sent.lock().unwrap().clone();
@@ -112,7 +112,7 @@ fn a_lock_that_is_dropped_before_it_is_sent_writes_nothing() {
     runtime.expect("a runtime").block_on(async {
         let server = Server::start(Kind::Etch).await;
         let session = Session::new(&server.client().await).ttl(60).await.expect("session");
-        let mutex = Mutex::new(&session, "l");
+        let mutex = Mutex::exclusive(&session, "l");
         assert!(mutex.lock().now_or_never().is_none());
         assert_eq!(mutex.lock().await.expect("lock").fencing(), 2, "the first write");
     });

@@ -77,13 +77,13 @@ fn the_old_connection_keeps_its_write_and_its_waiting_lock() {
     each(async |server| {
         let direct = server.client().await;
         let holder = Session::new(&direct).await.expect("a session");
-        let held = Mutex::new(&holder, "lock").lock().await.expect("the lock");
+        let held = Mutex::exclusive(&holder, "lock").lock().await.expect("the lock");
 
         let front = Balanced::start(&server, 1).await;
         let client = front.client().await;
         let session = Session::new(&client).ttl(6).await.expect("a session");
         let mut kept = client.lease_keep_alive(session.lease()).await.expect("kept");
-        let waiting = tokio::spawn(async move { Mutex::new(&session, "lock").lock().await });
+        let waiting = tokio::spawn(async move { Mutex::exclusive(&session, "lock").lock().await });
         until("the lock waits", || async {
             direct.get("lock").prefix().await.expect("get").count == 2
         })

@@ -164,7 +164,7 @@ fn watches_leave_a_member_without_a_leader() {
     each(async |server| {
         let direct = server.client().await;
         Barrier::new(&direct, "held").hold().await.expect("held");
-        for user in 0..6 {
+        for user in 0..7 {
             let (member, mut refusals) = cut_off_member().await;
             let client = direct.with_watcher(client(&member.endpoint).await.watcher());
             let service = Manager::new(&client, "cart").expect("a name");
@@ -175,6 +175,7 @@ fn watches_leave_a_member_without_a_leader() {
                     2 => drop(Barrier::new(&client, "held").wait().await),
                     3 => drop(Queue::new(&client, "empty").dequeue().await),
                     4 => drop(client.leasing("owners/").await),
+                    5 => drop(client.watch("plain").await),
                     _ => {
                         let session = Session::new(&client).await.expect("a session");
                         drop(DoubleBarrier::new(&session, "pair", 2).enter().await);
@@ -186,6 +187,41 @@ fn watches_leave_a_member_without_a_leader() {
                 () = watching => panic!("watch {user} has ended"),
                 _ = async { (refusals.recv().await, refusals.recv().await) } => {}
             }
+        }
+    });
+}
+
+#[test]
+fn a_session_is_closed_at_another_member() {
+    each(async |server| {
+        let direct = server.client().await;
+        let (cut_off, _) = cut_off_member().await;
+        let frozen = Mock::start(async |call| {
+            let _unanswered = call;
+            std::future::pending().await
+        })
+        .await;
+        let wiped = Mock::start(async |call| call.end(5, EtcdError::LeaseNotFound.message())).await;
+        let client = client(&server.endpoint).await;
+        for bad in [&cut_off, &frozen, &wiped] {
+            client.set_endpoints([&server.endpoint]).expect("an endpoint");
+            let mut sessions = Vec::new();
+            for _ in 0..2 {
+                sessions.push(Session::new(&client).ttl(600).await.expect("a session"));
+            }
+            // The calls alternate between the two endpoints, once both are connected.
+            client.set_endpoints([&bad.endpoint, &server.endpoint]).expect("endpoints");
+            let hasty = client.with_timeout(std::time::Duration::from_millis(20));
+            until("the member is connected", || async {
+                hasty.status(&bad.endpoint).await.is_err_and(|error| {
+                    !matches!(error, Error::Deadline { sent: false } | Error::NoEndpoint(_))
+                })
+            })
+            .await;
+            for session in sessions {
+                session.close().await.expect("closed");
+            }
+            assert_eq!(direct.leases().await.expect("leases").leases, []);
         }
     });
 }

@@ -9,6 +9,9 @@ use futures_util::StreamExt;
 
 use crate::common::{Mode, Proxy, Server, client, each, until};
 
+/// By how much a restore raises the revision.
+const BUMP: i64 = 2_000_000;
+
 /// An endpoint that leads to one server, and later to another.
 struct Moving {
     proxy: Proxy,
@@ -48,7 +51,7 @@ async fn cluster_id(server: &Server) -> u64 {
 #[test]
 fn a_new_id_ends_what_began_under_the_old_id() {
     each(async |old| {
-        let new = Server::start(old.kind).await;
+        let new = Server::start_restored(old.kind, BUMP).await;
         let address = Moving::start(&old).await;
         let client = client(&address.proxy.endpoint).await;
         // Both clusters have the lease, as after a restore.
@@ -85,7 +88,7 @@ fn a_new_id_ends_what_began_under_the_old_id() {
 #[test]
 fn a_stream_alone_notices_a_new_id() {
     each(async |old| {
-        let new = Server::start(old.kind).await;
+        let new = Server::start_restored(old.kind, BUMP).await;
         let address = Moving::start(&old).await;
         for server in [&old, &new] {
             server.client().await.lease_grant(15).id(7).await.expect("grant");
@@ -106,7 +109,7 @@ fn a_stream_alone_notices_a_new_id() {
 #[test]
 fn only_an_endpoint_that_has_answered_with_the_old_id_brings_a_new_id() {
     each(async |old| {
-        let new = Server::start(old.kind).await;
+        let new = Server::start_restored(old.kind, BUMP).await;
         let address = Moving::start(&old).await;
         let client = client(&address.proxy.endpoint).await;
         client.get("a").await.expect("get");
@@ -158,13 +161,86 @@ fn a_wiped_member_does_not_take_the_client_from_its_cluster() {
         }
         assert!(members[0].is_refused_by(&client).await, "the other members are only down");
 
-        // After a restore, most members have the new ID. The restore can also be undone.
-        for server in [&stray, &cluster] {
-            members[0].move_to(server).await;
-            members[1].move_to(server).await;
-            until("the ID is taken", || async { !members[1].is_refused_by(&client).await }).await;
-            assert!(!members[0].is_refused_by(&client).await);
+        // After a restore, most members have the new ID.
+        let restored = Server::start_restored(cluster.kind, BUMP).await;
+        members[0].move_to(&restored).await;
+        assert!(members[0].is_refused_by(&client).await, "one member is no majority");
+        members[1].move_to(&restored).await;
+        until("the ID is taken", || async { !members[1].is_refused_by(&client).await }).await;
+        assert!(!members[0].is_refused_by(&client).await);
+    });
+}
+
+#[test]
+fn a_client_with_one_endpoint_does_not_follow_a_wiped_member() {
+    each(async |cluster| {
+        let stray = Server::start(cluster.kind).await;
+        let address = Moving::start(&cluster).await;
+        let client = client(&address.proxy.endpoint).await;
+        client.put("a", "1").await.expect("put");
+        address.move_to(&stray).await;
+        // The refused writes raise the empty cluster's revision above that of the real cluster.
+        assert!(address.is_refused_by(&client).await);
+        for _ in 0..5 {
+            let error = client.put("a", "2").await.expect_err("another cluster");
+            assert!(matches!(error, Error::ClusterMismatch { .. }), "{error:?}");
+            assert!(error.to_string().ends_with("restart the program"));
         }
+        address.move_to(&cluster).await;
+        assert_eq!(client.get("a").await.expect("get").kvs[0].value, "1");
+    });
+}
+
+#[test]
+fn a_restore_without_a_raised_revision_ends_watches_and_fails_calls() {
+    each(async |cluster| {
+        let restored = Server::start(cluster.kind).await;
+        let (members, client) = with_three_members(&cluster).await;
+        let mut watch = client.watch("w").await.expect("a watch");
+        for member in &members {
+            member.move_to(&restored).await;
+        }
+        assert!(matches!(watch.next().await, Some(Err(Error::ClusterMismatch { .. }))));
+        for member in &members {
+            assert!(member.is_refused_by(&client).await);
+        }
+    });
+}
+
+#[test]
+fn a_response_without_a_revision_can_bring_the_id_of_a_restore() {
+    each(async |old| {
+        let new = Server::start_restored(old.kind, BUMP).await;
+        let address = Moving::start(&old).await;
+        let client = client(&address.proxy.endpoint).await;
+        client.member_list().await.expect("the members");
+        address.move_to(&new).await;
+        client.member_list().await.expect("the members");
+    });
+}
+
+#[test]
+fn a_majority_corrects_a_new_client_that_only_watches() {
+    each(async |cluster| {
+        let stray = Server::start(cluster.kind).await;
+        let (expected, found) = (cluster_id(&stray).await, cluster_id(&cluster).await);
+        // The client has no token, so the members refuse to give their status.
+        let root = cluster.client().await;
+        root.user_add("root", "password").await.expect("a user");
+        root.user_grant_role("root", "root").await.expect("a role");
+        root.auth_enable().await.expect("enabled");
+        let members = [Moving::start(&cluster).await, Moving::start(&cluster).await];
+        for member in &members {
+            member.stop().await;
+        }
+        let endpoints = [&stray.endpoint, &members[0].proxy.endpoint, &members[1].proxy.endpoint];
+        let client = Client::connect(endpoints).await.expect("a client");
+        let mut watch = client.watch("w").await.expect("the client waits for nobody");
+        for member in &members {
+            member.move_to(&cluster).await;
+        }
+        assert_eq!(watch.next().await, Some(Err(Error::ClusterMismatch { expected, found })));
+        assert!(matches!(client.status(&stray.endpoint).await, Err(Error::ClusterMismatch { .. })));
     });
 }
 
@@ -200,7 +276,7 @@ fn streams_pass_over_a_wiped_member() {
 #[test]
 fn a_resolver_continues_under_a_new_id() {
     each(async |old| {
-        let new = Server::start(old.kind).await;
+        let new = Server::start_restored(old.kind, BUMP).await;
         for (server, key) in [(&old, "cart/old"), (&new, "cart/new")] {
             let service = Manager::new(&server.client().await, "cart").expect("a name");
             service.add(key, Endpoint::new("cart:1"), 0).await.expect("added");

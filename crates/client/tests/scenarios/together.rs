@@ -17,7 +17,7 @@ impl Run {
             "gone" => drop(self.sessions.get(name).lost().await),
             "close" => self.sessions.take(name).expect("a session").close().await?,
             "lock" | "trylock" => {
-                let mutex = Mutex::new(&self.sessions.get(words.arg(1)), words.arg(2));
+                let mutex = Mutex::exclusive(&self.sessions.get(words.arg(1)), words.arg(2));
                 let guard = match words.verb.as_str() {
                     "lock" => mutex.lock().await?,
                     _ => mutex.try_lock().await?,

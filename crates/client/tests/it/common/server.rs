@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use etch_client::{Client, Config, Tls};
 use etch_os::tcp::ReservedPort;
 use tempfile::TempDir;
+use tokio::io::AsyncReadExt;
 
 /// The server implementation that a test runs against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,6 +121,29 @@ impl Server {
     /// Stops the server at once, as `kill -9` does.
     pub fn kill(&mut self) {
         self.running = None;
+    }
+
+    /// Starts an empty cluster whose revision is raised by `bump`, as after a restore.
+    pub async fn start_restored(kind: Kind, bump: i64) -> Server {
+        let mut server = Server::start(Kind::Etch).await;
+        let mut snapshot = server.client().await.snapshot().await.expect("a snapshot");
+        let mut bytes = Vec::new();
+        snapshot.read_to_end(&mut bytes).await.expect("its bytes");
+        server.kill();
+        let dir = server.dir.path().display().to_string();
+        std::fs::write(format!("{dir}/backup.db"), bytes).expect("the file is written");
+        let restore = format!(
+            "snapshot restore {dir}/backup.db --data-dir={dir}/restored --bump-revision={bump} \
+             --mark-compacted --initial-cluster-token={dir}"
+        );
+        let words: Vec<String> = restore.split(' ').map(str::to_owned).collect();
+        let restoring = tokio::task::spawn_blocking(move || etch_utl::run("etchutl", &words));
+        assert_eq!(restoring.await.expect("the task"), 0);
+        server.args.push(format!("--data-dir={dir}/restored"));
+        server.kind = kind;
+        server.spawn();
+        server.wait().await;
+        server
     }
 
     /// Restarts the server without its data, but with the same cluster ID.
