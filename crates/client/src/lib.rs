@@ -18,6 +18,9 @@
 //! nothing; after an error, [`Error::may_have_happened`] tells whether it may have been applied. Dropping a future or a
 //! stream cancels it, on the server too.
 //!
+//! `select!` and `timeout` cancel in that way. A canceled write may still be applied. It is safe to cancel a read, or a
+//! wait for the next item of any stream. Each other call that waits has a section "Cancel safety".
+//!
 //! # Proxies
 //!
 //! As in `clientv3`, connections go through the proxy that `HTTPS_PROXY` names, except to loopback addresses and to the

@@ -184,6 +184,10 @@ impl Manager {
     /// Keeps the endpoints of `client` equal to the addresses of this service, until
     /// [`Manager::resolve`] ends or the client is closed. While the service has no endpoints, the client
     /// keeps its previous endpoints.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The client keeps the endpoints that it has at that moment.
     pub async fn follow(&self, client: &Client) -> Result<()> {
         let mut sets = self.resolve();
         while let Some(endpoints) = sets.next().await {

@@ -91,6 +91,10 @@ impl RangeStream {
     }
 
     /// The next chunk; `None` after the last.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. No chunk is lost.
     pub async fn next(&mut self) -> Option<Result<pb::RangeResponse>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }

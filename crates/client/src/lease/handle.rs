@@ -122,11 +122,19 @@ impl KeepAlive {
 
     /// Waits for a renewal, and returns the newest unread response. If the lease is lost, returns
     /// an error once and `None` afterwards. A lease counts as lost as soon as it may have expired.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The renewals continue, and the error is not lost.
     pub async fn next(&mut self) -> Option<Result<pb::LeaseKeepAliveResponse>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
     /// Resolves when the lease is lost, with the reason.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The renewals continue, and a later call returns the reason.
     pub async fn lost(&mut self) -> Error {
         loop {
             match self.next().await {

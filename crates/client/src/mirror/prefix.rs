@@ -61,8 +61,11 @@ pub struct PrefixStream(SyncStream<Result<PrefixUpdate>>);
 debug_fields!(PrefixStream {});
 
 impl PrefixStream {
-    /// Returns the next update or error, and `None` after [`Error::Closed`]. Dropping the future
-    /// loses no update.
+    /// Returns the next update or error, and `None` after [`Error::Closed`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. No update is lost.
     pub async fn next(&mut self) -> Option<Result<PrefixUpdate>> {
         std::future::poll_fn(|cx| self.0.poll_next(cx)).await
     }

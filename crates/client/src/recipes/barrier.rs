@@ -38,6 +38,10 @@ impl Barrier {
     }
 
     /// Holds the barrier; [`Error::Locked`] if it is held already.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not safe to cancel. The barrier may be held afterwards, until [`Barrier::release`].
     pub async fn hold(&self) -> Result<()> {
         let free = Compare::version(&self.key).equal(0);
         let answer = self.client.txn().when(free).then(put(&self.key, "")).await?;
@@ -50,6 +54,10 @@ impl Barrier {
     }
 
     /// Waits until the barrier is not held.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The call changes nothing.
     pub async fn wait(&self) -> Result<()> {
         loop {
             let there = self.client.get(&self.key).await?;
@@ -74,7 +82,8 @@ async fn wait_for(client: &Client, key: &Bytes, from: i64, wanted: EventType) ->
     }
 }
 
-/// A barrier that a fixed number of sessions enter and leave together. A lost session counts as having left.
+/// A barrier that a fixed number of participants enter and leave together. Each handle is one participant, and a
+/// participant whose session is lost counts as having left.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -122,6 +131,11 @@ impl DoubleBarrier {
     }
 
     /// Waits for all participants; [`Error::Locked`] if the barrier is full.
+    ///
+    /// # Cancel safety
+    ///
+    /// A canceled call leaves no key behind. If the barrier has opened meanwhile, the other participants
+    /// continue without this participant.
     pub async fn enter(&mut self) -> Result<()> {
         let client = self.session.client().seeking_leader();
         if self.waiters().await?.kvs.len() >= self.count {
@@ -158,6 +172,10 @@ impl DoubleBarrier {
     }
 
     /// Leaves the barrier, and waits until all participants have left.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The participant still leaves, and another call waits for the others again.
     pub async fn leave(&mut self) -> Result<()> {
         let client = self.session.client().seeking_leader();
         let mut mine = self.mine.take();

@@ -2,6 +2,7 @@
 //! client, so programs in both languages can share them.
 
 mod barrier;
+mod consumer;
 mod queue;
 mod rwlock;
 

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use etch_api::pb::mvccpb::KeyValue;
 
+use super::consumer::{Consumer, Layout};
 use super::{create, new_name};
 use crate::bytes::IntoBytes;
 use crate::client::Client;
-use crate::error::{Error, EtcdError, Result};
+use crate::error::{Error, Result};
 use crate::header::HasHeader;
-use crate::kv::{Compare, SortTarget, delete, put};
+use crate::kv::{Compare, SortTarget, put};
 
 /// A distributed first-in, first-out queue.
 ///
@@ -25,30 +26,58 @@ use crate::kv::{Compare, SortTarget, delete, put};
 #[derive(Debug)]
 pub struct Queue {
     client: Client,
-    prefix: Bytes,
+    name: Bytes,
+    consumer: Consumer,
 }
 
 impl Queue {
     /// Creates a handle for the queue called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> Queue {
-        Queue { client: client.seeking_leader(), prefix: name.into_bytes() }
+        let (client, name) = (client.seeking_leader(), name.into_bytes());
+        let layout = Layout {
+            order: SortTarget::Mod,
+            append: |client, group, item| Box::pin(append(client, group, item)),
+        };
+        Queue { consumer: Consumer::new(&client, &name, layout), client, name }
     }
 
     /// Adds an item at the end.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not safe to cancel. The item may have been added.
     pub async fn enqueue(&self, item: impl IntoBytes) -> Result<()> {
-        let item = item.into_bytes();
-        while create(&self.client, &new_name(&self.prefix), &item, 0).await?.is_none() {}
-        Ok(())
+        append(&self.client, &self.name, &item.into_bytes()).await
     }
 
     /// Takes the item at the head; waits if there is none.
     ///
-    /// An item can be lost if the call [may have happened](Error::may_have_happened), or if the future is dropped. For
-    /// work that must survive a crash, use a lock instead.
+    /// An item can be lost if the call [may have happened](Error::may_have_happened), or if the process
+    /// ends. For work that must survive a crash, leave each job in its key, and lock the job instead.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. If the call has already taken an item, the next call on this handle returns that
+    /// item. After 1 s, or when the handle is dropped, the item goes back to the end of the queue in the
+    /// background. Call [`Queue::close`] before you close the client or end the program.
     pub async fn dequeue(&self) -> Result<Bytes> {
-        let prefix = [&self.prefix[..], b"/"].concat();
-        take_first(&self.client, &prefix, SortTarget::Mod).await
+        self.consumer.take().await
     }
+
+    /// Drops the handle, and waits until the item of a canceled [`Queue::dequeue`] is back in the queue.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The item then goes back in the background.
+    pub async fn close(self) -> Result<()> {
+        self.consumer.close().await
+    }
+}
+
+/// Adds an item at the end of the [`Queue`] called `name`.
+async fn append(client: &Client, name: &[u8], item: &Bytes) -> Result<()> {
+    while create(client, &new_name(name), item, 0).await?.is_none() {}
+    Ok(())
 }
 
 /// A distributed queue that returns the lowest priority number first, and items of equal priority
@@ -68,42 +97,70 @@ impl Queue {
 #[derive(Debug)]
 pub struct PriorityQueue {
     client: Client,
-    prefix: Bytes,
+    name: Bytes,
+    consumer: Consumer,
 }
 
 impl PriorityQueue {
     /// Creates a handle for the queue called `name`.
     pub fn new(client: &Client, name: impl IntoBytes) -> PriorityQueue {
-        let prefix = [&name.into_bytes()[..], b"/"].concat().into();
-        PriorityQueue { client: client.seeking_leader(), prefix }
+        let (client, name) = (client.seeking_leader(), name.into_bytes());
+        let layout = Layout {
+            order: SortTarget::Key,
+            append: |client, group, item| Box::pin(append_numbered(client, group, item)),
+        };
+        PriorityQueue { consumer: Consumer::new(&client, &name, layout), client, name }
     }
 
     /// Adds an item.
+    ///
+    /// # Cancel safety
+    ///
+    /// Not safe to cancel. The item may have been added.
     pub async fn enqueue(&self, item: impl IntoBytes, priority: u16) -> Result<()> {
-        let item = item.into_bytes();
-        let prefix = [&self.prefix[..], format!("{priority:05}").as_bytes()].concat();
-        // Concurrent writers would choose the same sequence number. Each writer therefore also
-        // updates the key `base`, on condition that it is unchanged, so that all but one must
-        // retry.
-        let base = [b"__", &prefix[..]].concat();
-        loop {
-            let last = self.client.get([&prefix[..], b"/"].concat()).last(SortTarget::Key).await?;
-            let number = match last.kvs.first() {
-                None => 0,
-                Some(kv) => number_of(kv)? + 1,
-            };
-            let key = [&prefix[..], format!("/{number:016}").as_bytes()].concat();
-            let unchanged = Compare::mod_revision(&base).less(last.revision() + 1);
-            let txn = self.client.txn().when(unchanged).then(put(&base, "")).then(put(key, &item));
-            if txn.await?.succeeded {
-                return Ok(());
-            }
-        }
+        let group = [&self.name[..], format!("/{priority:05}").as_bytes()].concat();
+        append_numbered(&self.client, &group, &item.into_bytes()).await
     }
 
-    /// Takes the item at the head; waits if there is none.
+    /// Takes the item at the head; waits if there is none. An item can be lost in the same cases as with
+    /// [`Queue::dequeue`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel, like [`Queue::dequeue`]. An item that goes back keeps its priority. Call
+    /// [`PriorityQueue::close`] before you close the client or end the program.
     pub async fn dequeue(&self) -> Result<Bytes> {
-        take_first(&self.client, &self.prefix, SortTarget::Key).await
+        self.consumer.take().await
+    }
+
+    /// Drops the handle, and waits until the item of a canceled [`PriorityQueue::dequeue`] is back in
+    /// the queue.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The item then goes back in the background.
+    pub async fn close(self) -> Result<()> {
+        self.consumer.close().await
+    }
+}
+
+/// Adds an item after the other items of its priority, whose keys are below `group`.
+async fn append_numbered(client: &Client, group: &[u8], item: &Bytes) -> Result<()> {
+    // Concurrent writers would choose the same sequence number. Each writer therefore also updates
+    // the key `base`, on condition that it is unchanged, so that all but one must retry.
+    let base = [b"__", group].concat();
+    loop {
+        let last = client.get([group, b"/"].concat()).last(SortTarget::Key).await?;
+        let number = match last.kvs.first() {
+            None => 0,
+            Some(kv) => number_of(kv)? + 1,
+        };
+        let key = [group, format!("/{number:016}").as_bytes()].concat();
+        let unchanged = Compare::mod_revision(&base).less(last.revision() + 1);
+        let txn = client.txn().when(unchanged).then(put(&base, "")).then(put(key, item));
+        if txn.await?.succeeded {
+            return Ok(());
+        }
     }
 }
 
@@ -112,24 +169,4 @@ fn number_of(kv: &KeyValue) -> Result<u64> {
     let text = std::str::from_utf8(&kv.key).ok().and_then(|key| key.rsplit('/').next());
     let number = text.and_then(|text| text.parse().ok());
     number.ok_or_else(|| Error::Malformed(format!("a queue's key {:?}", kv.key)))
-}
-
-/// Takes the first item by this order; waits if there is none.
-async fn take_first(client: &Client, prefix: &[u8], order: SortTarget) -> Result<Bytes> {
-    loop {
-        let first = client.get(prefix).first(order).await?;
-        let revision = first.revision();
-        if let Some(kv) = first.kvs.into_iter().next() {
-            let unchanged = Compare::mod_revision(&kv.key).equal(kv.mod_revision);
-            if client.txn().when(unchanged).then(delete(&kv.key)).await?.succeeded {
-                return Ok(kv.value);
-            }
-            continue;
-        }
-        let mut watch = client.watch(prefix).prefix().rev(revision + 1).no_delete().await?;
-        match watch.next().await.unwrap_or(Err(Error::Closed)) {
-            Err(error) if error.is(EtcdError::Compacted) => {}
-            other => _ = other?,
-        }
-    }
 }

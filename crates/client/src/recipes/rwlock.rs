@@ -7,7 +7,8 @@ use crate::bytes::IntoBytes;
 use crate::concurrency::{Cleanup, Session, wait_for_turn};
 use crate::error::Result;
 
-/// A distributed read-write lock. A waiting writer blocks later readers.
+/// A distributed read-write lock. A waiting writer blocks later readers. The lock treats the tasks of one
+/// session like different sessions.
 ///
 /// ```
 /// use etch_client::concurrency::Session;
@@ -43,11 +44,19 @@ impl RwLock {
     }
 
     /// Locks for reading, after all earlier writers.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The call then leaves the wait queue, and the next call begins at its end.
     pub async fn read(&self) -> Result<RwGuard> {
         self.acquire("read", "write").await
     }
 
     /// Locks for writing, after all earlier readers and writers.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel, like [`RwLock::read`].
     pub async fn write(&self) -> Result<RwGuard> {
         self.acquire("write", "").await
     }
@@ -73,6 +82,10 @@ impl RwGuard {
     }
 
     /// Unlocks, and waits until the key is deleted.
+    ///
+    /// # Cancel safety
+    ///
+    /// Safe to cancel. The key is then deleted in the background.
     pub async fn unlock(self) -> Result<()> {
         self.cleanup.now().await
     }

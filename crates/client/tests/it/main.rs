@@ -1,6 +1,7 @@
 //! The client's integration tests. They form one binary, so that they are linked only once.
 
 mod balance;
+mod cancel;
 mod common;
 mod concurrency;
 mod examples;

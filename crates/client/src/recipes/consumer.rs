@@ -1,0 +1,168 @@
+//! Takes the items of a queue, so that a canceled call loses none.
+//!
+//! An item is taken by deleting its key, and the caller may cancel while that request is on its way. So
+//! a task sends the request, and holds the item for the next call. If no call comes, the task puts the
+//! item back.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use etch_api::pb::mvccpb::KeyValue;
+use futures_util::future::BoxFuture;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tracing::Instrument;
+
+use crate::client::Client;
+use crate::error::{Error, EtcdError, Result};
+use crate::header::HasHeader;
+use crate::kv::{Compare, SortTarget, delete};
+
+/// How long the item of a canceled call waits for the next call. Other consumers cannot see the item
+/// meanwhile, and a crash would lose it.
+const HOLD_TIME: Duration = Duration::from_secs(1);
+/// The number of attempts to put an item back, and the pause between them.
+const PUT_BACK_ATTEMPTS: u32 = 30;
+const PUT_BACK_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How a kind of queue stores its items. Each key consists of a *group*, a slash and a number.
+#[derive(Clone, Copy)]
+pub(super) struct Layout {
+    /// The order in which items are taken.
+    pub order: SortTarget,
+    pub append: Append,
+}
+
+/// A function that adds an item at the end of a group.
+type Append = for<'a> fn(&'a Client, &'a [u8], &'a Bytes) -> BoxFuture<'a, Result<()>>;
+
+/// The reading end of a queue's handle.
+pub(super) struct Consumer {
+    client: Client,
+    prefix: Bytes,
+    layout: Layout,
+    /// The claim whose result no call has returned yet. Concurrent calls take turns at this lock, so
+    /// that a waiting call gets the item of a canceled call.
+    claim: tokio::sync::Mutex<Option<Claim>>,
+}
+
+debug_fields!(Consumer { prefix });
+
+impl Consumer {
+    /// Creates a consumer of the queue called `name`.
+    pub fn new(client: &Client, name: &[u8], layout: Layout) -> Consumer {
+        let prefix = [name, b"/"].concat().into();
+        Consumer { client: client.clone(), prefix, layout, claim: tokio::sync::Mutex::default() }
+    }
+
+    /// Takes the first item; waits if there is none. Cancel-safe.
+    pub async fn take(&self) -> Result<Bytes> {
+        let mut claim = self.claim.lock().await;
+        loop {
+            if let Some(running) = &mut *claim {
+                let result = running.result().await;
+                *claim = None;
+                if let Some(item) = result? {
+                    return Ok(item);
+                }
+            }
+            *claim = Some(Claim::start(&self.client, self.layout, self.first().await?));
+        }
+    }
+
+    /// Waits until the item of a canceled call is back in the queue.
+    pub async fn close(self) -> Result<()> {
+        let Some(Claim { task, is_wanted, .. }) = self.claim.into_inner() else { return Ok(()) };
+        drop(is_wanted);
+        task.await.unwrap_or(Err(Error::Closed))
+    }
+
+    /// Reads the first item; waits if there is none.
+    async fn first(&self) -> Result<KeyValue> {
+        loop {
+            let first = self.client.get(&self.prefix).first(self.layout.order).await?;
+            let from = first.revision() + 1;
+            if let Some(kv) = first.kvs.into_iter().next() {
+                return Ok(kv);
+            }
+            let mut watch = self.client.watch(&self.prefix).prefix().rev(from).no_delete().await?;
+            match watch.next().await.unwrap_or(Err(Error::Closed)) {
+                Err(error) if error.is(EtcdError::Compacted) => {}
+                other => _ = other?,
+            }
+        }
+    }
+}
+
+/// An item that is out of the queue. Either a call or the claim's task takes it from here.
+#[derive(Clone, Default)]
+struct HeldItem(Arc<Mutex<Option<Bytes>>>);
+
+impl HeldItem {
+    fn replace(&self, item: Option<Bytes>) -> Option<Bytes> {
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), item)
+    }
+}
+
+/// An attempt to take one item. Dropping the claim puts the item back, unless a call has returned it.
+struct Claim {
+    item: HeldItem,
+    /// Closed when the request to delete the item's key has ended. No value is ever sent.
+    is_deleting: watch::Receiver<()>,
+    /// Closed when the claim is dropped. No value is ever sent.
+    is_wanted: oneshot::Sender<()>,
+    task: JoinHandle<Result<()>>,
+}
+
+impl Claim {
+    fn start(client: &Client, layout: Layout, kv: KeyValue) -> Claim {
+        let item = HeldItem::default();
+        let (deleting, is_deleting) = watch::channel(());
+        let (is_wanted, unwanted) = oneshot::channel::<()>();
+        let runtime = &client.core.runtime;
+        let (client, held) = (client.clone(), item.clone());
+        let work = async move {
+            let unchanged = Compare::mod_revision(&kv.key).equal(kv.mod_revision);
+            if !client.txn().when(unchanged).then(delete(&kv.key)).await?.succeeded {
+                return Ok(());
+            }
+            held.replace(Some(kv.value));
+            drop(deleting);
+            let _ = tokio::time::timeout(HOLD_TIME, unwanted).await;
+            let Some(item) = held.replace(None) else { return Ok(()) };
+            put_back(&client, layout, &kv.key, &item).await.inspect_err(|error| {
+                tracing::warn!(key = ?kv.key, %error, "the item of a canceled dequeue may be lost");
+            })
+        };
+        Claim { item, is_deleting, is_wanted, task: runtime.spawn(work.in_current_span()) }
+    }
+
+    /// Returns the item, or `None` if another consumer was faster or the item is back in the queue.
+    /// Cancel-safe.
+    async fn result(&mut self) -> Result<Option<Bytes>> {
+        let _ = self.is_deleting.changed().await;
+        if let Some(item) = self.item.replace(None) {
+            return Ok(Some(item));
+        }
+        // The task is canceled only when the runtime ends.
+        (&mut self.task).await.unwrap_or(Err(Error::Closed)).map(|()| None)
+    }
+}
+
+/// Adds the item that had the key `key` to the queue again. The item gets a new key, because a
+/// priority queue may have given the old key to another item.
+async fn put_back(client: &Client, layout: Layout, key: &[u8], item: &Bytes) -> Result<()> {
+    let group = &key[..key.iter().rposition(|byte| *byte == b'/').unwrap_or(key.len())];
+    for _ in 1..PUT_BACK_ATTEMPTS {
+        match (layout.append)(client, group, item).await {
+            // The write has gone to another cluster.
+            Err(Error::ClusterMismatch { .. }) => {}
+            // Repeating a write that may have happened could add the item twice.
+            Err(error) if !error.may_have_happened() && error != Error::Closed => {}
+            done => return done,
+        }
+        tokio::time::sleep(PUT_BACK_RETRY_DELAY).await;
+    }
+    (layout.append)(client, group, item).await
+}
