@@ -117,7 +117,8 @@ impl Proxy {
             healthy = self.upstream.healthy_other_than(&healthy).await;
             let all = self.shared.endpoints.borrow().clone();
             let chosen = if healthy.is_empty() { &all } else { &healthy };
-            if let Err(error) = client.set_endpoints(chosen.iter().map(url)) {
+            let chosen: Vec<String> = chosen.iter().map(url).collect();
+            if let Err(error) = client.select_endpoints(&chosen, all.len()) {
                 log_warn!(self.shared.log, "failed to sync endpoints", "error" => error.to_string());
             }
         }

@@ -1,8 +1,10 @@
 //! One thread's links to the cluster's endpoints, and load balancing among them.
 //!
 //! New calls go to the healthiest links (`health`). A call that waits on an unhealthy member is
-//! interrupted if another member is healthy, whatever its method (`supervise`).
+//! interrupted if another member is healthy, whatever its method (`supervise`). An endpoint of another
+//! cluster has no link (`cluster_id`).
 
+mod cluster_id;
 mod connection;
 mod health;
 mod json_write;
@@ -28,6 +30,7 @@ use tokio::time::{sleep, timeout};
 
 use super::cache;
 use super::config::UpstreamConfig;
+use cluster_id::ClusterIds;
 pub(super) use health::Health;
 pub(super) use json_write::is_write;
 pub(super) use link::Link;
@@ -49,6 +52,7 @@ pub(super) struct Upstream {
     log: Logger,
     /// The links, sorted by address so that the same endpoint comes first on all threads.
     links: RefCell<Vec<Rc<Link>>>,
+    cluster_ids: RefCell<ClusterIds>,
     turn: Cell<usize>,
     changed: Rc<Notify>,
 }
@@ -139,6 +143,7 @@ impl Upstream {
             config,
             log,
             links: <_>::default(),
+            cluster_ids: <_>::default(),
             turn: Cell::new(0),
             changed: Rc::default(),
         })

@@ -13,7 +13,7 @@ use etch_api::pb::etcdserverpb::{
     MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
-use etch_rpc::client::{Channel, Failed};
+use etch_rpc::client::{Channel, Failed, Metadata};
 use etch_rpc::{Code, Status};
 use prost::Message;
 use tokio::time::{sleep, timeout};
@@ -22,6 +22,7 @@ use super::connection::{SILENCE_MAX, silence};
 use super::link::Link;
 use super::{Request, front, is_members_fault, is_no_leader, start};
 use crate::grpc::metadata;
+use crate::grpc::watch::Caller;
 
 /// A member counts as lagging if the linearizable read of a health check takes longer than this.
 const LAG_MAX: Duration = Duration::from_secs(2);
@@ -43,29 +44,43 @@ pub(in crate::grpc) enum Health {
     Leaderless,
 }
 
-/// Which member is behind an endpoint, according to the member IDs in its response headers.
+/// What is behind an endpoint, according to the IDs in its response headers.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Identity {
+    member: Member,
+    /// The latest cluster ID, if a header has had one.
+    pub(super) cluster_id: Option<u64>,
+}
+
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Identity {
+enum Member {
     /// No response with a header has arrived yet.
     #[default]
     Unknown,
-    Member(u64),
+    One(u64),
     /// A load balancer spreads the calls over several members.
     Several,
 }
 
 impl Identity {
-    /// Whether a response with this header is from another member than all earlier responses.
+    /// Whether a response with this header is from another member than all earlier responses, or from
+    /// another cluster.
     pub(super) fn excludes(self, header: Option<ResponseHeader>) -> bool {
-        matches!((self, header), (Self::Member(id), Some(header)) if header.member_id != id)
+        header.is_some_and(|header| {
+            matches!(self.member, Member::One(id) if id != header.member_id)
+                || self.cluster_id.is_some_and(|id| id != header.cluster_id)
+        })
     }
 
     fn with(self, header: Option<ResponseHeader>) -> Self {
-        match (self, header) {
-            _ if self.excludes(header) => Self::Several,
-            (Self::Unknown, Some(header)) => Self::Member(header.member_id),
-            _ => self,
-        }
+        let Some(header) = header else { return self };
+        let member = match self.member {
+            Member::Unknown => Member::One(header.member_id),
+            Member::One(id) if id != header.member_id => Member::Several,
+            same => same,
+        };
+        let cluster_id = Some(header.cluster_id).filter(|id| *id != 0).or(self.cluster_id);
+        Self { member, cluster_id }
     }
 }
 
@@ -106,38 +121,48 @@ fn is_denial(status: &Status) -> bool {
 
 async fn ask<A: Message + Default>(
     channel: &Channel,
+    metadata: &Metadata,
     method: Method,
     message: Bytes,
 ) -> Result<A, Failed> {
-    let call = start(channel, &Request::own(method, &metadata::for_checks(), &message));
+    let call = start(channel, &Request::own(method, metadata, &message));
     while call.responded().await == Err(Failed::Interrupted) {}
     let answer = call.answer(usize::MAX, usize::MAX).await?;
     Ok(A::decode(&front(&answer)[..]).unwrap_or_default())
 }
 
 /// Asks for a member's status. Returns `None` if the member denies the call.
-async fn ask_status(channel: &Channel) -> Result<Option<StatusResponse>, Failed> {
-    match ask(channel, Method::Status, Bytes::new()).await {
+async fn ask_status(
+    channel: &Channel,
+    metadata: &Metadata,
+) -> Result<Option<StatusResponse>, Failed> {
+    match ask(channel, metadata, Method::Status, Bytes::new()).await {
         Err(Failed::Refused(status)) if is_denial(&status) => Ok(None),
         answer => answer.map(Some),
     }
 }
 
 /// Returns a response header that names the member, also if the member denies its status.
-pub(super) async fn identify(channel: &Channel) -> Result<Option<ResponseHeader>, Failed> {
-    match ask_status(channel).await? {
+pub(super) async fn identify(
+    channel: &Channel,
+    metadata: &Metadata,
+) -> Result<Option<ResponseHeader>, Failed> {
+    match ask_status(channel, metadata).await? {
         Some(status) => Ok(status.header),
-        None => identify_by_watch(channel).await,
+        None => identify_by_watch(channel, metadata).await,
     }
 }
 
 /// Requests a watch on an empty range. Every member refuses that watch in a response with a header,
 /// also without a token.
-async fn identify_by_watch(channel: &Channel) -> Result<Option<ResponseHeader>, Failed> {
+async fn identify_by_watch(
+    channel: &Channel,
+    metadata: &Metadata,
+) -> Result<Option<ResponseHeader>, Failed> {
     let key = Bytes::from_static(b"a");
     let create = WatchCreateRequest { key: key.clone(), range_end: key, ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let call = channel.call(Method::Watch.path(), &metadata::for_checks(), None);
+    let call = channel.call(Method::Watch.path(), metadata, None);
     call.send(request.encode_to_vec().into());
     match call.next(usize::MAX).await {
         Ok(message) => Ok(message.and_then(|message| WatchResponse::decode(message).ok()?.header)),
@@ -199,14 +224,15 @@ impl Link {
     }
 
     async fn check_status(&self, channel: &Channel) -> Result<(), Problem> {
-        let Some(status) = ask_status(channel).await? else {
-            if self.identity.get() == Identity::Unknown
-                && let Ok(header) = identify_by_watch(channel).await
-            {
-                self.identity.update(|identity| identity.with(header));
-            }
-            return Ok(());
-        };
+        let status = ask_status(channel, &metadata::for_checks()).await;
+        // A member without a leader refuses the check, but its cluster ID counts too.
+        if matches!(status, Ok(None) | Err(Failed::Refused(_)))
+            && self.identity.get().member == Member::Unknown
+            && let Ok(header) = identify(channel, &metadata::shared(&Caller::default())).await
+        {
+            self.identity.update(|identity| identity.with(header));
+        }
+        let Some(status) = status? else { return Ok(()) };
         self.identity.update(|identity| identity.with(status.header));
         self.version.replace(status.version);
         if status.leader == 0 {
@@ -222,7 +248,8 @@ impl Link {
     /// authentication, and reads no key.
     async fn check_read(&self, channel: &Channel) -> Result<(), Problem> {
         let message = MemberListRequest { linearizable: true }.encode_to_vec().into();
-        match ask::<MemberListResponse>(channel, Method::MemberList, message).await {
+        let metadata = metadata::for_checks();
+        match ask::<MemberListResponse>(channel, &metadata, Method::MemberList, message).await {
             Ok(list) => self.identity.update(|identity| identity.with(list.header)),
             Err(Failed::Refused(status)) if !is_members_fault(&status) => {}
             Err(failed) => return Err(failed.into()),

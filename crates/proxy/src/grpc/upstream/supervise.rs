@@ -21,6 +21,7 @@ use super::connection::{Connection, SILENCE_MAX, silence};
 use super::health::{Health, Problem, identify};
 use super::link::Link;
 use super::{FAILOVER_DELAY, Upstream};
+use crate::grpc::metadata;
 
 /// The minimum and maximum backoff between connection attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
@@ -71,6 +72,7 @@ impl Upstream {
                     tasks.push((address, task.abort_handle()));
                 }
             }
+            self.cluster_ids.borrow_mut().set_endpoints(tasks.iter().map(|(address, _)| address));
             if endpoints.changed().await.is_err() {
                 return;
             }
@@ -144,17 +146,19 @@ impl Upstream {
     ) -> String {
         let _in_use = InUse(self, &link);
         spawn_local(Rc::clone(self).evacuate(Rc::clone(&link)));
-        tokio::select! {
+        let why = tokio::select! {
             biased;
-            why = self.replace_connections(&link) => why,
-            () = self.check_until_silent(&link, log, was_used) => {
-                link.for_each(|connection| connection.close(SILENT));
-                SILENT.to_owned()
-            }
-        }
+            why = self.until_contradicted(&link) => why,
+            why = self.replace_connections(&link) => return why,
+            why = self.keep_checking(&link, log, was_used) => why,
+        };
+        link.set_health(Health::Down);
+        link.for_each(|connection| connection.close(&why));
+        why
     }
 
-    async fn check_until_silent(&self, link: &Rc<Link>, log: &Logger, was_used: &mut bool) {
+    /// Runs the health checks until the member is silent or belongs to another cluster, and returns that reason.
+    async fn keep_checking(&self, link: &Rc<Link>, log: &Logger, was_used: &mut bool) -> String {
         let address = &link.address.text;
         let mut logged = None;
         let mut silent_checks = 0;
@@ -163,15 +167,18 @@ impl Upstream {
             let checked = tokio::select! {
                 biased;
                 checked = link.check() => checked,
-                () = self.until_bypassed(link), if silent_checks > 0 => return,
+                () = self.until_bypassed(link), if silent_checks > 0 => return SILENT.to_owned(),
             };
+            if let Some(why) = self.contradiction(link) {
+                return why;
+            }
             silent_checks =
                 if matches!(checked, Err(Problem::Silent)) { silent_checks + 1 } else { 0 };
             let may_wait = *was_used && self.healthy() == 0 && silent_checks <= SILENT_CHECKS_MAX;
             let problem = match checked {
                 Ok(()) => None,
                 Err(Problem::Silent) if may_wait => Some(SILENT.to_owned()),
-                Err(Problem::Silent) => return,
+                Err(Problem::Silent) => return SILENT.to_owned(),
                 Err(Problem::NotAsked) => logged.clone(),
                 Err(Problem::Lagging) => Some("the member lags behind its leader".to_owned()),
                 Err(Problem::Down(why)) => Some(why),
@@ -227,7 +234,9 @@ impl Upstream {
                 Ok(connection) => connection,
                 Err(error) => return format!("{spent}, and then: {error}"),
             };
-            let is_same = match timeout(SILENCE_MAX, identify(&connection.channel)).await {
+            let metadata = metadata::for_checks();
+            let is_same = match timeout(SILENCE_MAX, identify(&connection.channel, &metadata)).await
+            {
                 Ok(Ok(header)) => !link.identity.get().excludes(header),
                 _ => false,
             };
