@@ -58,9 +58,8 @@ impl Recovery {
         let is_member = members.iter().any(|id| id == us);
         if !is_member && (members.has_had(us) || state.members().is_removed(us)) {
             return Err(RecoverError::Refused(format!(
-                "member {us:x} was removed from its cluster and cannot begin a new one; restore its database \
-                 instead: etcdutl snapshot restore {} --skip-hash-check --data-dir NEW",
-                self.db().display(),
+                "member {us:x} was removed from its cluster and cannot begin a new one; save its data with \
+                 `etchutl salvage`, and restore that file"
             )));
         }
         let with_vote = |context| ConfChange::of(0, ConfChangeType::ConfChangeAddNode, us, context);

@@ -279,7 +279,7 @@ fn i13848_a_removed_member_cannot_begin_a_new_cluster() {
     for crash in [Crash::KeepAll, Crash::LoseAll] {
         let disk: Arc<dyn Disk> = Arc::new(world.disk.crash(crash));
         let refused = forced.open(&disk).err().map(|why| why.to_string()).unwrap_or_default();
-        assert!(refused.contains("etcdutl snapshot restore /data/member/snap/db"), "{refused}");
+        assert!(refused.contains("etchutl salvage"), "{refused}");
     }
 }
 
