@@ -389,6 +389,9 @@ fn flags_have_the_effect_that_is_claimed() {
         "discovery-cert",
         "discovery-key",
         "discovery-cacert",
+        "auto-join-cert",
+        "auto-join-key",
+        "auto-join-cacert",
     ];
     let of_store = [
         "archive-key-file",
