@@ -174,15 +174,33 @@ impl Reader<'_> {
                         group.is_strict && !restricts_nothing(&name, &value.value, entries)
                     });
                     self.unknown(strict, key.line, &redact::key(&path))?;
-                    if matches!(&value.value, Value::Scalar(text) if scalar::boolean(text) == Some(true))
-                    {
-                        let place = format!("{}:{}: {path}", self.path, key.line);
-                        demand::note_unread(&name, &place, self.notes);
-                    }
+                    self.note_unread_demand(&path, key.line, value);
                 }
             }
         }
         Ok(())
+    }
+
+    /// Records an unknown key that demands certificates, also in a misspelt section or with underscores.
+    fn note_unread_demand(&mut self, path: &str, line: usize, node: &Node) {
+        // Other unknown sections may only define YAML anchors.
+        let Some(side) = ["client", "peer"].into_iter().find(|side| path.starts_with(side)) else {
+            return;
+        };
+        match &node.value {
+            Value::Keys(entries) => entries.iter().for_each(|(key, value)| {
+                self.note_unread_demand(&format!("{path}.{}", key.text), key.line, value);
+            }),
+            Value::Scalar(text)
+                if scalar::boolean(text) == Some(true)
+                    && path.replace('_', "-").ends_with(demand::OF_CLIENTS) =>
+            {
+                let flag = if side == "peer" { demand::OF_PEERS } else { demand::OF_CLIENTS };
+                let place = format!("{}:{line}: {}", self.path, redact::key(path));
+                demand::note_unread(flag, &place, self.notes);
+            }
+            _ => {}
+        }
     }
 
     fn set_flag(&mut self, key: &str, flag: &Flag, node: &Node) -> Result<(), FileError> {

@@ -11,17 +11,15 @@ use crate::note::{Note, NoteKind};
 use crate::parse::variable;
 use crate::{Config, Tls, Url};
 
-const OF_CLIENTS: &str = "client-cert-auth";
-const OF_PEERS: &str = "peer-client-cert-auth";
+/// The flags that demand certificates.
+pub(crate) const OF_CLIENTS: &str = "client-cert-auth";
+pub(crate) const OF_PEERS: &str = "peer-client-cert-auth";
 
-/// Records that `flag` is set to true at a `place` where it is not read. Does nothing unless the
-/// flag demands certificates.
+/// Records that `flag` is set to true at a `place` where it is not read.
 pub(crate) fn note_unread(flag: &str, place: &str, notes: &mut Vec<Note>) {
-    if [OF_CLIENTS, OF_PEERS].contains(&flag) {
-        let fields = vec![("flag", json!(flag)), ("place", json!(place))];
-        let note = Note::new(Level::Debug, "ignored a demand for certificates", fields);
-        notes.push(Note { kind: NoteKind::UnreadDemand, ..note });
-    }
+    let fields = vec![("flag", json!(flag)), ("place", json!(place))];
+    let note = Note::new(Level::Debug, "ignored a demand for certificates", fields);
+    notes.push(Note { kind: NoteKind::UnreadDemand, ..note });
 }
 
 /// Records the demands in flags and variables, which a configuration file hides. `command_line`
@@ -46,8 +44,7 @@ pub(crate) fn check(config: &Config, notes: &[Note]) -> anyhow::Result<()> {
     if config.client_side_urls().any(Url::is_tls) {
         check_side(&config.client_tls, "client", OF_CLIENTS, notes)?;
     }
-    // A replica has no peer port.
-    if config.replica_of.is_empty() && config.listen_peer_urls.iter().any(Url::is_tls) {
+    if config.listen_peer_urls.iter().any(Url::is_tls) {
         check_side(&config.peer_tls, "peer", OF_PEERS, notes)?;
     }
     Ok(())
@@ -112,6 +109,13 @@ mod tests {
             for (top, inner, beside, cause) in [
                 ("", "client-cert-auth: true", String::new(), "every CA"),
                 (&*format!("{flag}: true\n"), "", String::new(), ":1: "),
+                (&*format!("{}: true\n", flag.replace('-', "_")), "", String::new(), ":1: "),
+                (
+                    &*format!("{side}-security: {{client-cert-auth: true}}\n"),
+                    "",
+                    String::new(),
+                    ":1: ",
+                ),
                 ("", "", format!("--{flag}"), "beside a configuration file"),
                 ("", "client-cert-auth: false", format!("{name}=true"), name.as_str()),
             ] {
@@ -141,6 +145,14 @@ mod tests {
             assert_eq!(refusal(&file, &format!("--{flag}=false")), None);
             assert_eq!(refusal(&file, &format!("{name}=false")), None);
         }
+    }
+
+    #[test]
+    fn a_replica_is_checked_only_if_it_has_a_peer_port() {
+        let file = "replica-of: https://127.0.0.1:2\n\
+            peer-transport-security: {cert-file: c, key-file: k, client-cert-auth: true}\n";
+        assert_eq!(refusal(file, ""), None);
+        assert!(refusal(&format!("{file}{PEER}"), "").is_some_and(|why| why.contains("every CA")));
     }
 
     #[test]
