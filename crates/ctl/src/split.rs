@@ -42,18 +42,19 @@ pub fn warn(parts: &Parts, seen: &[EndpointView]) {
 
 /// Returns the first two endpoints that cannot be of one cluster.
 pub fn find(parts: &Parts, seen: &[EndpointView]) -> Option<Split> {
-    // Equal member IDs can mean two URLs of one member, or two clusters that were restored with the
-    // same flags. Compare each endpoint's own entry in its member list to tell the cases apart.
+    // Clusters that were restored with the same flags, or recovered from one cluster, have the same
+    // ID. Only their member lists tell them from two URLs of one member, and from an election.
     let ask = |one: &EndpointView| {
         let has_twin =
             seen.iter().filter(|s| s.header.member_id == one.header.member_id).count() > 1;
-        has_twin.then(|| parts.runtime.block_on(own_row(parts, one))).flatten()
+        let has_rival = seen.iter().any(|other| other.leader != one.leader || other.leader == 0);
+        (has_twin || has_rival).then(|| parts.runtime.block_on(member_list(parts, one))).flatten()
     };
-    let seen: Vec<(&EndpointView, Option<Member>)> =
+    let seen: Vec<(&EndpointView, Option<Vec<Member>>)> =
         seen.iter().map(|one| (one, ask(one))).collect();
-    for (at, (a, a_row)) in seen.iter().enumerate() {
-        for (b, b_row) in &seen[at + 1..] {
-            if let Some(split) = contradiction(a, b, a_row.as_ref().zip(b_row.as_ref())) {
+    for (at, (a, a_list)) in seen.iter().enumerate() {
+        for (b, b_list) in &seen[at + 1..] {
+            if let Some(split) = contradiction(a, b, a_list.as_deref().zip(b_list.as_deref())) {
                 return Some(split);
             }
         }
@@ -61,16 +62,15 @@ pub fn find(parts: &Parts, seen: &[EndpointView]) -> Option<Split> {
     None
 }
 
-async fn own_row(parts: &Parts, seen: &EndpointView) -> Option<Member> {
+async fn member_list(parts: &Parts, seen: &EndpointView) -> Option<Vec<Member>> {
     let client = parts.client_of(&seen.endpoint).await.ok()?.with_timeout(parts.limit);
-    let list = client.member_list_serializable().await.ok()?;
-    list.members.into_iter().find(|member| member.id == seen.header.member_id)
+    Some(client.member_list_serializable().await.ok()?.members)
 }
 
 fn contradiction(
     a: &EndpointView,
     b: &EndpointView,
-    rows: Option<(&Member, &Member)>,
+    lists: Option<(&[Member], &[Member])>,
 ) -> Option<Split> {
     let ours = &a.header;
     let theirs = &b.header;
@@ -82,6 +82,12 @@ fn contradiction(
         let why =
             format!("their cluster IDs are {:x} and {:x}", ours.cluster_id, theirs.cluster_id);
         return split(why, false);
+    }
+    let row = |list: &[Member], id| list.iter().find(|member| member.id == id).cloned();
+    let rows = lists.and_then(|(a, b)| row(a, ours.member_id).zip(row(b, theirs.member_id)));
+    let are_strangers = |(a, b)| row(a, theirs.member_id).or(row(b, ours.member_id)).is_none();
+    if rows.is_some() && lists.is_some_and(are_strangers) {
+        return split("each is missing from the member list of the other".into(), false);
     }
     if ours.member_id == theirs.member_id && rows.is_some_and(|(a, b)| a != b) {
         return split(
@@ -124,8 +130,18 @@ mod tests {
                 other.header
             );
         }
-        let row = |name: &str| Member { id: 1, name: name.into(), ..Member::default() };
-        assert!(contradiction(&first, &first, Some((&row("a"), &row("a")))).is_none());
-        assert!(contradiction(&first, &first, Some((&row("a"), &row("b")))).is_some());
+        let row = |id, name: &str| Member { id, name: name.into(), ..Member::default() };
+        let (a, b, second) = (row(1, "a"), row(2, "b"), seen(1, 2, 9, 2));
+        for (other, lists, is_split) in [
+            (&first, [vec![a.clone()], vec![a.clone()]], false),
+            (&first, [vec![a.clone()], vec![row(1, "b")]], true),
+            (&second, [vec![a.clone()], vec![a.clone(), b.clone()]], false),
+            (&second, [vec![a.clone()], vec![b.clone()]], true),
+            // A read replica is in no list.
+            (&second, [vec![a.clone()], vec![]], false),
+        ] {
+            let found = contradiction(&first, other, Some((&lists[0], &lists[1])));
+            assert_eq!(found.is_some(), is_split, "{lists:?}");
+        }
     }
 }
