@@ -56,6 +56,11 @@ func TestRestoreAtOtherAddressesNeedsConfirmation(t *testing.T) {
 	// An archive without data has no latest backup to lose.
 	launch(archiveInDirectory(t)).found(t, snapshot)
 
+	// An archive that cannot be read may have data.
+	unreadable := newAutoCluster(t, 1, "--archive-url=file:///dev/null/archive", "--archive-unencrypted")
+	unreadable.launch(t, 0)
+	clusterPrints(t, unreadable, 1, "other addresses", "init", "--peer-url="+unreadable.peers[0], snapshot)
+
 	standby := launch(a)
 	peer := "--peer-url=" + standby.peers[0]
 	for _, source := range []string{"--from-archive", snapshot} {

@@ -70,19 +70,19 @@ pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<InitialData>,
 }
 
 /// Reads the archive's highest revision and its end, before `data` is restored. Returns 0 and `None`
-/// if the restore needs neither. An archive that cannot be read does not prevent the restore, which
-/// then relies on the clock.
+/// if the restore needs neither. An archive that cannot be read has no highest revision. It does not
+/// prevent the restore, which then relies on the clock.
 pub(super) async fn look_before_restore(
     join: &JoinState,
     data: &InitialData,
-) -> (i64, Option<ArchiveEnd>) {
+) -> (Option<i64>, Option<ArchiveEnd>) {
     let is_end = matches!(data, InitialData::Archive(Moment::Latest, None, _));
     if is_end || matches!(data, InitialData::Empty { .. }) || !join.config.archive.has_url() {
-        return (0, None);
+        return (Some(0), None);
     }
     let read = |archive: &Archive| {
         let end = archive_end::last(archive, None).map_err(|why| why.to_string());
-        Ok((archive.highest_revision()?, Some(end)))
+        Ok((Some(archive.highest_revision()?), Some(end)))
     };
     look_up(join, read).await.unwrap_or_else(|why| {
         log_warn!(
@@ -90,7 +90,7 @@ pub(super) async fn look_before_restore(
             "cannot read the highest revision of the archive; raising the revision by the clock",
             "error" => why.to_string(),
         );
-        (0, Some(Err(why.to_string())))
+        (None, Some(Err(why.to_string())))
     })
 }
 

@@ -253,13 +253,14 @@ impl Machine for Process {
         #[cfg(feature = "archive")]
         super::moved::check_confirmed(&self.join, &init, highest_archived).await?;
         #[cfg(not(feature = "archive"))]
-        let (highest_archived, archive) = (0, None);
+        let (highest_archived, archive) = (Some(0), None);
         let is_restored = init.source.is_some();
         let position = self.position_of(&init.data).await;
         self.join.current().restored_copy =
             is_restored.then(|| Box::new(RestoredCopy { position, archive }));
         let Settings { name, url, .. } = &self.settings;
         let directory = Arc::clone(&self.directory);
+        let highest_archived = highest_archived.unwrap_or(0);
         directory.create_cluster((name, url), init, highest_archived, &self.passwords).await?;
         if is_restored {
             self.warn_if_open().await;

@@ -10,17 +10,17 @@ use crate::process::host::blocking;
 use crate::process::join_state::{Init, InitialData, JoinState, Upload};
 
 /// Refuses an unconfirmed restore of data whose voters were all at other peer URLs, if the new cluster
-/// would write to an archive that has data. `highest_archived` is the archive's highest revision, or 0
-/// if that is unknown.
+/// would write to an archive that is not known to be empty. `highest_archived` is the archive's highest
+/// revision, if the archive can be read.
 pub(super) async fn check_confirmed(
     join: &JoinState,
     init: &Init,
-    highest_archived: i64,
+    highest_archived: Option<i64>,
 ) -> Result<(), CommandError> {
     let path = match &init.data {
         _ if init.is_move || !join.config.archive.is_on() => return Ok(()),
         InitialData::Archive(.., Upload(path)) => path.to_path_buf(),
-        InitialData::Snapshot(Upload(path)) if highest_archived > 0 => path.to_path_buf(),
+        InitialData::Snapshot(Upload(path)) if highest_archived != Some(0) => path.to_path_buf(),
         InitialData::Snapshot(_) | InitialData::Empty { .. } => return Ok(()),
     };
     let old = blocking(move || Members::load(&open_read_only(&RealDisk::new(), &path)?)).await;
