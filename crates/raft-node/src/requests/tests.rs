@@ -449,9 +449,11 @@ fn an_old_token_of_root_shows_leases_and_their_keys() {
     let mut served = Served::with_users();
     served.change(RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 10 });
     served.change(RequestKind::Put, &pb::PutRequest { lease: 7, ..put("a") });
+    let issued = served.frontend().auth.revision();
+    served.permit("c");
     let auth_revision = served.frontend().auth.revision();
     let with_old_token = |name: &str| {
-        Claim::new(Ok(Some(AuthInfo { username: name.into(), revision: 1 })), auth_revision)
+        Claim::new(Ok(Some(AuthInfo { username: name.into(), revision: issued })), auth_revision)
     };
     let root = with_old_token("root");
     let ann = with_old_token("ann");
