@@ -4,6 +4,7 @@ package interop
 
 import (
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -167,6 +168,11 @@ func TestRecoveryKeepsAWorkingQuorum(t *testing.T) {
 			hasKey(t, copied, "a")
 			ok[*clientv3.StatusResponse](t)(newClient(t, c.members[1]).Status(timeout(), c.members[1].own()))
 
+			// That start does not use up the check of a start with the member's own settings.
+			copied.Stop(t, syscall.SIGTERM)
+			s.Own = append(s.Own, "--data-dir="+copied.Dir)
+			endsWith(t, s, "are a majority together with this member")
+
 			c.members[1].Stop(t, syscall.SIGKILL)
 			s.Own = flags
 			s.Start(t)
@@ -179,6 +185,45 @@ func TestRecoveryKeepsAWorkingQuorum(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestTwoRecoveredSurvivors: each survivor waits for a silent member, and meanwhile answers the other survivor.
+func TestTwoRecoveredSurvivors(t *testing.T) {
+	c := runCluster(t, []string{"etch", "etch", "etch"})
+	c.allCaughtUp(t)
+	for _, s := range c.members {
+		s.Stop(t, syscall.SIGTERM)
+	}
+	silent := ok[net.Listener](t)(net.Listen("tcp", strings.TrimPrefix(c.peers[2], "http://")))
+	defer silent.Close()
+	survivors := c.members[:2]
+	for _, s := range survivors {
+		hasParts(t, "recover", utl(asEtcdutl(t), ".", "recover", s.Dir, "--raise-revision=false"), "exit status 0")
+	}
+	for _, s := range survivors {
+		s.Launch(t)
+	}
+	if survivors[0].awaitReady() == nil && survivors[1].awaitReady() == nil {
+		t.Errorf("both serve\n%s", c.tails())
+	}
+}
+
+// TestOldLogBesideARestoreElsewhere: the restore has got another --wal-dir than the server, which still has its old log.
+func TestOldLogBesideARestoreElsewhere(t *testing.T) {
+	t.Parallel()
+	old, restored := filepath.Join(t.TempDir(), "wal"), filepath.Join(t.TempDir(), "wal")
+	s := startServer(t, "etch", "--wal-dir="+old)
+	putKey(t, s, "a")
+	backup := savedSnapshot(t, newClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	hasParts(t, "restore", restoreServer(t, s, asEtcdutl(t), backup, "--wal-dir="+restored), "exit status 0")
+	if d, _ := doctor(t, s.Dir, "--wal-dir", old); d.severity("old-log") != "error" {
+		t.Errorf("doctor: %+v", d)
+	}
+	endsWith(t, s, "is older than the restore")
+	s.Args = []string{"--wal-dir=" + restored}
+	s.Start(t)
+	hasKey(t, s, "a")
 }
 
 // TestNoEmptyClusterBesideTheData: Debian's etcd has its data in /var/lib/etcd/default, and etch's service in /var/lib/etcd.
@@ -200,6 +245,11 @@ func TestNoEmptyClusterBesideTheData(t *testing.T) {
 			t.Error("a refused start has left a directory")
 		}
 	}
+
+	// A restore without the member flags stores the default peer URL. The log may be in another place.
+	restored := newMember(t, "etch", "restored")
+	restoreTo(t, backupWith(t, "etch", "1"), filepath.Join(restored.Dir, "default.etcd"), "--wal-dir="+filepath.Join(t.TempDir(), "wal"))
+	endsWith(t, restored, "has the data of this member")
 
 	// A member with --auto-join waits for `cluster init`, which is refused.
 	c := newCluster(t, []string{"etch"})

@@ -223,9 +223,11 @@ func TestDoctorRepairs(t *testing.T) {
 			if state.code != "version-too-new" {
 				moved := p.copied(t, "etch")
 				moved.found(t, "etch", state.code, "error")
-				for range 2 {
-					endsWith(t, moved.Server, "--v2-deprecation=write-only-drop-data")
-				}
+				endsWith(t, moved.Server, "--v2-deprecation=write-only-drop-data")
+				// The offline tools neither drop the keys nor count as a start.
+				hasParts(t, "defrag", utl(asEtcdutl(t), ".", "defrag", "--data-dir", moved.Dir), "exit status 0")
+				hasParts(t, "recover", utl(asEtcdutl(t), ".", "recover", moved.Dir), "v2store", "exit status 1")
+				endsWith(t, moved.Server, "--v2-deprecation=write-only-drop-data")
 				moved.Env = []string{"ETCD_V2_DEPRECATION=write-only-drop-data"}
 				moved.Start(t)
 				moved.says(t, `"warn"`, "v2 API")

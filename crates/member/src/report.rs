@@ -205,7 +205,7 @@ fn flags_differ(config: &Config, us: u64, stored: &Members) -> bool {
 }
 
 /// Whether the settings give a peer URL other than the default.
-pub fn has_peer_url(config: &Config) -> bool {
+fn has_peer_url(config: &Config) -> bool {
     config.initial_advertise_peer_urls != Config::default().initial_advertise_peer_urls
 }
 

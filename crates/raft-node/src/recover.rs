@@ -11,6 +11,7 @@ mod force;
 mod inspect;
 mod markers;
 mod nearby;
+mod v2;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ use etch_mutant::mutant;
 use etch_state::configuration::{Configuration, Difference};
 use etch_state::members::{Member, cluster_id};
 use etch_state::version::Version;
-use etch_state::{State, StateConfig, writes_v2_content};
+use etch_state::{State, StateConfig};
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
@@ -46,11 +47,6 @@ use crate::restore::addition;
 
 /// The first cluster version whose members take raft's configuration from the B+tree.
 const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
-
-/// Begins with the text of etcd 3.6, which refuses the same directories.
-const V2_REFUSAL: &str = "detected disallowed custom content in v2store: the data directory has keys, users or roles of \
-    etcd's v2 API, which etch would drop, and which no backup contains. If you need them, start etcd 3.5 again, and copy \
-    them to v3 keys. Then start etch with --v2-deprecation=write-only-drop-data (ETCD_V2_DEPRECATION)";
 
 /// The location of the files, and how to create them if there are none.
 #[derive(Clone, Debug)]
@@ -121,8 +117,8 @@ pub struct Recovered {
     pub corrected: Vec<(u64, Difference)>,
     /// What `--force-new-cluster` has done.
     pub forced: Option<Forced>,
-    /// Whether this member is the only voter of an existing cluster once its whole log is applied.
-    pub is_sole_voter: bool,
+    /// If this member is the only voter of an existing cluster once its whole log is applied: the ids of all members then.
+    pub sole_voter_members: Option<Vec<u64>>,
     /// The ids of the initial members of a new or restored cluster. Empty unless this member is an
     /// initial member and has not seen an election yet.
     pub founders: Vec<u64>,
@@ -412,7 +408,7 @@ impl Recovery {
             has_v2_content: false,
             corrected: Vec::new(),
             forced: None,
-            is_sole_voter: false,
+            sole_voter_members: None,
             founders: founders.iter().map(|member| member.id).collect(),
         })
     }
@@ -483,6 +479,7 @@ impl Recovery {
     ) -> Result<Recovered, RecoverError> {
         let at = self.log_start(disk, state.index())?;
         let snapshot_index = at.index();
+        self.check_log_knows_restore(disk.as_ref(), snapshot_index, state.index())?;
         let snapshot_term = at.term();
         // Opening syncs the WAL, so it comes before the rename: the member cannot start on the leader's database
         // without a durable record of its snapshot.
@@ -507,11 +504,7 @@ impl Recovery {
         let is_old = state.members().version() < Some(MEMBERS_FROM_TABLE);
         let in_log = configuration.as_ref().filter(|_| is_old);
         let corrected = in_log.map(|in_log| state.correct_members(in_log));
-        let has_v2_content = self.has_v2_content(disk, &at, &found.entries);
-        // Only etch writes checksums. If it has run here before, a refusal would stop a member of a working cluster.
-        if has_v2_content && !self.may_drop_v2_content && backend.checksum_progress().0 == 0 {
-            return Err(RecoverError::Refused(V2_REFUSAL.into()));
-        }
+        let has_v2_content = self.check_v2_content(disk, &backend, &at, &found.entries)?;
         let mut entries = found.entries;
         let mut hard_state = found.hard_state;
         let last = entries.last().map_or(snapshot_index, raftpb::Entry::index);
@@ -561,7 +554,7 @@ impl Recovery {
             founders.sort_unstable();
             founders.dedup();
         }
-        let is_sole_voter = is_sole_voter(identity.member, &state, &entries);
+        let sole_voter_members = sole_voter_members(identity.member, &state, &entries);
         let conf_state = ConfState { voters, learners, ..ConfState::default() };
         let hard_state = HardState {
             term: hard_state.term().max(snapshot_term),
@@ -591,23 +584,9 @@ impl Recovery {
             has_v2_content,
             corrected: corrected.unwrap_or_default(),
             forced,
-            is_sole_voter,
+            sole_voter_members,
             founders,
         })
-    }
-
-    /// Whether the snapshot `at`, or an entry after it, has keys, users or roles of the v2 API.
-    fn has_v2_content(
-        &self,
-        disk: &Arc<dyn Disk>,
-        at: &walpb::Snapshot,
-        entries: &[raftpb::Entry],
-    ) -> bool {
-        let found =
-            Snapshotter::new(Arc::clone(disk), &self.snap_dir).find(std::slice::from_ref(at));
-        let store = found.ok().and_then(|found| found.snapshot?.data);
-        store.is_some_and(|store| snap::has_v2_content(&store))
-            || entries.iter().filter_map(|entry| entry.data.as_ref()).any(writes_v2_content)
     }
 
     /// Raft's configuration at the applied index according to the log; none if the log does not record it.
@@ -662,13 +641,13 @@ impl Recovery {
     }
 }
 
-/// Whether `us` is the only voter after all `entries` are applied to `state`.
-fn is_sole_voter(us: u64, state: &State, entries: &[raftpb::Entry]) -> bool {
+/// Returns the ids of the members after all `entries` are applied to `state`, if `us` is then the only voter.
+fn sole_voter_members(us: u64, state: &State, entries: &[raftpb::Entry]) -> Option<Vec<u64>> {
     let (voters, learners) = state.members().voters_and_learners();
     let mut members = Configuration::new(&raftpb::ConfState::simple(voters, learners));
     let unapplied = entries.iter().filter(|entry| entry.index() > state.index());
     unapplied.filter_map(conf_change).for_each(|change| members.change(&change));
-    members.iter().filter(|id| members.votes(*id)).eq([us])
+    members.iter().filter(|id| members.votes(*id)).eq([us]).then(|| members.iter().collect())
 }
 
 /// Decodes a configuration change. None for other entries, and for a malformed one, which apply reports.

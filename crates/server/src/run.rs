@@ -107,9 +107,7 @@ pub fn start(
         Deployment::General => founder::check_not_called(config, us, &listeners, log),
         Deployment::Temporary => Ok(()),
     })?;
-    if stopped.is_sole_voter {
-        early::check_listed(config, &stopped.member, &listeners)?;
-    }
+    early::check_listed(config, &stopped, &listeners)?;
     early::check_hashes(config, &stopped.member, &listeners)?;
     let urls = bind::grpc_urls(&listeners);
     Ok((serve(config, stopped, listeners, None, deployment, on_event)?, urls))

@@ -7,6 +7,8 @@ use std::time::Instant;
 use etch_cli::{Command, Failure, Flag, Matches, progress::Progress};
 use etch_disk::backend::{Backend as _, Bolt, Erased};
 use etch_gotext as go;
+use etch_raft_node::Recovery;
+use etch_state::offline;
 use serde_json::json;
 
 use crate::{exit, files, log};
@@ -27,9 +29,22 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     })
 }
 
+/// Keeps the checksums that this command writes from hiding that the server has never run on the data of etcd 3.5. Its
+/// first start must still refuse v2 keys.
+fn note_never_started(dir: &Path, bolt: &Bolt) -> Result<(), Failure> {
+    // etcd stores its storage version from 3.6 on.
+    let is_old = offline::storage_version(&bolt.snapshot()).is_ok_and(|version| version.is_none());
+    if !is_old || bolt.checksum_progress().0 > 0 {
+        return Ok(());
+    }
+    let recovery = Recovery::new(files::wal_dir(dir), files::snap_dir(dir));
+    recovery.set_never_started(files::disk().as_ref(), true).map_err(crate::failed)
+}
+
 fn defrag(dir: &Path, matches: &Matches) -> Result<(), Failure> {
     let path = files::db_path(dir);
     let bolt = files::open_to_write(&path, matches)?;
+    note_never_started(dir, &bolt)?;
     let started = Instant::now();
     let before = bolt.size();
     let fields = |size: u64| {

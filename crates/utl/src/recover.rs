@@ -62,6 +62,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     }
     let recovery = Recovery {
         may_create: false,
+        may_drop_v2_content: false,
         // Keep as few applied entries in memory as possible.
         memory: MemoryShares(0),
         ..Recovery::new(&wal_dir, &snap_dir)

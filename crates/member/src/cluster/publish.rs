@@ -19,7 +19,7 @@ use tokio::time::sleep_until;
 use crate::Member;
 use crate::inbox::Command;
 use crate::metrics::Op;
-use crate::report::ignored_flags;
+use crate::report::{ignored_flags, may_run_at};
 
 /// The delay before the first retry while no proposal is answered; it doubles each time. A proposal that a snapshot of
 /// the leader already contains is never answered, and it is harmless to propose it again.
@@ -94,12 +94,17 @@ pub(super) async fn run(config: &Config, member: &Member, disk: Arc<dyn Disk>) {
     if config.integrity.is_on() {
         super::compare::before_serving(member).await;
     }
-    end_recovery(member, disk).await;
+    end_recovery(config, member, disk).await;
     member.lifecycle.set_published();
 }
 
 /// Records that a recovered member has served, so that later starts do not ask the removed members again.
-async fn end_recovery(member: &Member, disk: Arc<dyn Disk>) {
+async fn end_recovery(config: &Config, member: &Member, disk: Arc<dyn Disk>) {
+    // A start at another peer URL was not checked, so the first start at the stored URL must be.
+    let us = member.members().get(member.identity.member).cloned().unwrap_or_default();
+    if !may_run_at(config, &us.peer_urls) {
+        return;
+    }
     let dir = member.snap_dir.with_file_name("");
     let forget = move || etch_raft_node::forget_removed_peers(disk.as_ref(), &dir);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(forget).await {

@@ -28,6 +28,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ListCheck<'a> {
     config: &'a Config,
     member: &'a Member,
+    /// The member and its learners.
+    rows: &'a [MemberRow],
     /// The path of the requests. Its random query lets the member recognize a request that reaches the member itself.
     path: String,
 }
@@ -35,12 +37,12 @@ pub struct ListCheck<'a> {
 impl<'a> ListCheck<'a> {
     /// Prepares the check for a member that is the only voter of its cluster. Returns `None` if the flags cannot list
     /// another member.
-    pub fn new(config: &'a Config, member: &'a Member) -> Option<Self> {
+    pub fn new(config: &'a Config, member: &'a Member, rows: &'a [MemberRow]) -> Option<Self> {
         let mut listed = etch_net::ListEntry::split(&config.initial_cluster);
         let has_others =
             !config.discovery.srv.is_empty() || listed.any(|entry| entry.name != config.name);
         let path = format!("{MEMBERS}?asker={:x}", RandomState::new().hash_one(()));
-        has_others.then_some(Self { config, member, path })
+        has_others.then_some(Self { config, member, rows, path })
     }
 
     /// Answers a GET request of another member that starts at the same time.
@@ -48,7 +50,7 @@ impl<'a> ListCheck<'a> {
         if uri.path() != MEMBERS || uri.path_and_query()?.as_str() == self.path {
             return None;
         }
-        let rows = serde_json::to_vec(&self.rows()).ok()?;
+        let rows = serde_json::to_vec(self.rows).ok()?;
         let cluster = format!("{:x}", self.member.identity.cluster);
         Response::builder().header("x-etcd-cluster-id", cluster).body(rows.into()).ok()
     }
@@ -61,11 +63,7 @@ impl<'a> ListCheck<'a> {
         // The connections of this check die with its runtime, so the member's own client must not pool them.
         let client = self.member.peers.client.without_connections();
         let log = &self.member.log;
-        check(self.config, &self.rows(), (&client, &self.path), &SystemResolver, log).await
-    }
-
-    fn rows(&self) -> Vec<MemberRow> {
-        self.member.members().iter().cloned().collect()
+        check(self.config, self.rows, (&client, &self.path), &SystemResolver, log).await
     }
 }
 
@@ -96,17 +94,25 @@ pub(super) async fn check(
     others.retain(|url| !stored.iter().any(|row| row.is_learner && row.peer_urls.contains(url)));
     let ask = |url| ask::members_at(peers, url, path, TIMEOUT);
     let mut requests: FuturesUnordered<_> = others.chunks(1).map(ask).collect();
+    let has_served = stored.iter().any(|row| !row.is_learner && row.has_run());
+    let mut strangers = 0;
     while let Some(answer) = requests.next().await {
-        let Ok(other) = answer else { continue };
-        if !has_run_in(&other, &config.name, &own) {
+        let Some(other) = answer.ok().filter(|it| !has_run_in(it, &config.name, &own)) else {
+            continue;
+        };
+        strangers += 1;
+        // Members that wait to create a cluster get no quorum later, because further founders exit beside a member that
+        // has served alone.
+        let is_waiting =
+            !other.members.iter().any(MemberRow::has_run) && strangers <= other.members.len() / 2;
+        if !(is_waiting && has_served) {
             bail!(
                 "the members of --initial-cluster would serve as separate clusters: the data in {} is a cluster of \
-                 this member alone, but {} runs in cluster {:x}, in which this member has never run. This happens after \
-                 a start without settings, or a restore without --name and --initial-cluster. After a restore, repeat \
-                 it on all members with those flags. To keep the data of this member, stop the other members, start \
-                 this one, and add the others with `etchctl member add`. To use the other cluster, add this member \
-                 there, and give it a new data directory. If the clusters are meant to be separate, correct \
-                 --initial-cluster",
+                 this member alone, but {} runs in cluster {:x}, in which this member has never run. To keep the data \
+                 of this member, stop the other members, start this one, and add the others with `etchctl member add`. \
+                 If a restore lacked --name and --initial-cluster, repeat it on all members. To use the other cluster, \
+                 add this member there, and give it a new data directory. If the clusters are meant to be separate, \
+                 correct --initial-cluster",
                 config.data_dir,
                 other.source_url,
                 other.cluster,

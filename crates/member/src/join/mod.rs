@@ -103,21 +103,19 @@ pub fn check_no_quorum(
     block_on(|| force::check_no_quorum(config, client, removal, log))
 }
 
-/// Refuses a member of a new or restored `cluster` that has had no leader yet, if a listed member serves alone in another
-/// cluster. It blocks while the listed members are asked.
+/// Refuses a member of a new or restored cluster that has had no leader yet, if a listed member serves alone. It
+/// blocks while the listed members are asked.
 ///
 /// # Errors
 /// The text names that member.
 pub fn check_none_alone(
     config: &Config,
     client: &etch_raft_transport::Client,
-    cluster: u64,
     log: &Logger,
 ) -> anyhow::Result<()> {
     block_on(async || {
         let Some(listed) = listed::read(config, &SystemResolver, log).await else { return Ok(()) };
-        let answers = ask_others(config, &listed, client).await;
-        answers.iter().filter(|running| running.cluster != cluster).try_for_each(check_not_alone)
+        ask_others(config, &listed, client).await.iter().try_for_each(check_not_alone)
     })
 }
 
@@ -294,7 +292,7 @@ async fn check_never_bootstrapped(
     Ok(())
 }
 
-/// Fails if a listed member of another cluster serves alone. It would go on serving beside the new cluster.
+/// Fails if a listed member serves alone. It would go on serving beside the new cluster.
 fn check_not_alone(running: &ask::RunningCluster) -> anyhow::Result<()> {
     if !matches!(&running.members[..], [only] if only.has_run()) {
         return Ok(());

@@ -293,6 +293,14 @@ fn a_sole_voter_is_refused_only_beside_a_cluster_in_which_it_has_never_run() {
     assert!(is_refused("a", &rows("b")));
     assert!(is_refused("a", &[row(1, "b", "http://a:1")]), "both have stored the same URL");
     assert!(!is_refused("a", &rows("abc")));
+    let founders: Vec<_> =
+        rows("abc").into_iter().map(|row| Member { client_urls: vec![], ..row }).collect();
+    assert!(!is_refused("a", &founders), "a lone founder has no quorum");
+    let (config, names, log) = (config("a", THREE), Table::default(), Logger::discard());
+    for (stored, running) in [(&rows("a")[..], "bc"), (&founders[..1], "b")] {
+        let peers = answering(running, 7, &founders);
+        assert!(run(listed::check(&config, stored, (&peers, "/members"), &names, &log)).is_err());
+    }
     assert!(!is_refused("a", &rows("a")), "the other member has applied its own removal");
     assert!(!is_refused("aB", &[]), "its learner has no data yet");
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use etch_config::{Config, urls};
 use etch_disk::fs::Disk;
 use etch_disk::wal::WalError;
+use etch_net::ListEntry;
 use etch_os::logging::Logger;
 use etch_raft_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
 use etch_raft_transport::Client;
@@ -127,7 +128,7 @@ impl<'a> Startup<'a> {
         if recovered.founders.len() > 1 {
             if !self.is_new {
                 let client = Client::new(self.dialer.clone());
-                join::check_none_alone(self.config, &client, recovered.identity.cluster, log)?;
+                join::check_none_alone(self.config, &client, log)?;
             }
             let others = founders::Uncompared {
                 began_empty: recovered.member.state.store().revision() == 1,
@@ -183,7 +184,7 @@ impl<'a> Startup<'a> {
         let removed_now = recovered.forced.as_ref().map_or(&[][..], |forced| &forced.removed);
         recovery.save_removed_peers(disk, removed_now)?;
         // A program that ignores the record may have added members since the recovery.
-        if recovered.is_sole_voter {
+        if recovered.sole_voter_members.is_some() {
             self.removed_peers = recovery.removed_peers(disk)?;
         }
         if removed_now.is_empty() {
@@ -197,6 +198,7 @@ impl<'a> Startup<'a> {
                 is_stored: true,
             })?;
         }
+        recovery.set_never_started(disk, false)?;
         Ok(recovery.set_forced(disk, self.config.force_new_cluster)?)
     }
 
@@ -212,9 +214,13 @@ impl<'a> Startup<'a> {
         check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         if self.config.initial_cluster_state != "existing" {
-            let own = urls::strings(&self.config.initial_advertise_peer_urls);
-            let own = report::has_peer_url(self.config).then_some(&own[..]);
-            self.recovery.check_no_data_nearby(self.disk.as_ref(), own)?;
+            let config = self.config;
+            // A first start stores the URL from the list, which may differ from the advertised URL.
+            let listed =
+                ListEntry::split(&config.initial_cluster).filter(|e| e.name == config.name);
+            let mut own = urls::strings(&config.initial_advertise_peer_urls);
+            own.extend(listed.map(|entry| entry.url.to_owned()));
+            self.recovery.check_no_data_nearby(self.disk.as_ref(), &own)?;
         }
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {

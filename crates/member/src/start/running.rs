@@ -10,6 +10,7 @@ use etch_raft_node::comparison::Origin;
 use etch_raft_node::driver::{Committer, Installer, LogWriter};
 use etch_raft_node::{Node, Recovered, Recovery};
 use etch_raft_transport::{Client, Transport};
+use etch_state::members::Member as MemberRow;
 
 use super::{StartError, Startup, settings};
 use crate::background::BackgroundPool;
@@ -32,8 +33,8 @@ use crate::{Member, damage, lease_times, scrubber};
 pub struct Stopped<'a> {
     /// The shared handle of the member.
     pub member: Arc<Member>,
-    /// Whether the member is the only voter of a cluster that existed before this start.
-    pub is_sole_voter: bool,
+    /// If the member is the only voter of a cluster that existed before this start: the member and its learners.
+    pub sole_voter_members: Option<Vec<MemberRow>>,
     config: &'a etch_config::Config,
     node: Node<Caller>,
     log_writer: LogWriter,
@@ -49,7 +50,8 @@ pub struct Running {
 
 impl<'a> Stopped<'a> {
     pub(super) fn new(startup: Startup<'a>, recovered: Recovered) -> Result<Self, StartError> {
-        let Recovered { identity, mut wal, backend, member, is_sole_voter, .. } = recovered;
+        let Recovered { identity, mut wal, backend, member, sole_voter_members: kept, .. } =
+            recovered;
         let config = startup.config;
         let log = startup.log;
         let us = identity.member;
@@ -84,12 +86,17 @@ impl<'a> Stopped<'a> {
         let Startup { dialer, remotes, removed_peers, recovery, .. } = startup;
         let transport =
             Transport::new(settings::transport(config, identity), Arc::new(link), dialer.clone());
-        for row in state.members().iter().filter(|row| row.id != us && config.mode().is_member()) {
-            // A recovered copy must not connect to the members of the original's cluster.
-            if !row.peer_urls.iter().any(|url| removed_peers.contains(url)) {
-                transport.set_peer(row.id, row.peer_urls.clone());
-            }
+        // The table has the members that a recovery has removed until the log is applied. A recovered copy must not
+        // connect to those members.
+        let mut rows: Vec<MemberRow> = state.members().iter().cloned().collect();
+        rows.retain(|row| {
+            let is_kept = kept.as_ref().is_none_or(|kept| kept.contains(&row.id));
+            is_kept || !row.peer_urls.iter().any(|url| removed_peers.contains(url))
+        });
+        for row in rows.iter().filter(|row| row.id != us && config.mode().is_member()) {
+            transport.set_peer(row.id, row.peer_urls.clone());
         }
+        let sole_voter_members = kept.map(|_| rows);
         for row in remotes.into_iter().filter(|row| row.id != us) {
             transport.add_remote(row.id, row.peer_urls.clone());
             // As in etcd, a joining member opens its streams at once. It then gets the log even if
@@ -145,7 +152,7 @@ impl<'a> Stopped<'a> {
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
         let backend = Arc::clone(&member.backend);
         let committer = Committer { member: us, backend, snapshots, max_snapshots: snap::KEEP };
-        Ok(Self { member, is_sole_voter, config, node, log_writer, committer, received })
+        Ok(Self { member, sole_voter_members, config, node, log_writer, committer, received })
     }
 
     /// Starts the threads. The outcomes of each network thread's calls go to its mailbox. The caller must run the

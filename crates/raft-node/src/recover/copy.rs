@@ -59,7 +59,7 @@ impl Recovery {
             has_v2_content: false,
             corrected: Vec::new(),
             forced: None,
-            is_sole_voter: false,
+            sole_voter_members: None,
             founders: Vec::new(),
         })
     }

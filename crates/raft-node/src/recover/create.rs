@@ -58,7 +58,7 @@ impl Recovery {
             return Err(RecoverError::Refused(why));
         }
         if snapshot.is_none() {
-            self.check_no_data_nearby(disk.as_ref(), Some(&us.peer_urls))?;
+            self.check_no_data_nearby(disk.as_ref(), &us.peer_urls)?;
         }
         let _lock = self.lock(disk.as_ref())?;
         self.remove_half_created(disk.as_ref())?;

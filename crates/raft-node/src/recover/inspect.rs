@@ -68,7 +68,7 @@ impl Recovery {
         offline::root_hash(&backend::open_read_only(disk, &self.db())?)
     }
 
-    fn inspect_database(&self, disk: &dyn Disk) -> io::Result<StoredMember> {
+    pub(super) fn inspect_database(&self, disk: &dyn Disk) -> io::Result<StoredMember> {
         let recovered = self.snap_dir.join(alone::RECOVERED);
         let path = if disk.exists(&recovered)? { recovered } else { self.db() };
         let database = backend::open_read_only(disk, &path)?;

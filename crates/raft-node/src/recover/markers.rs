@@ -1,5 +1,4 @@
-//! The files in `member` through which one recovery from a lost quorum affects later starts. etcd
-//! ignores them.
+//! The files in `member` through which a start or a tool affects later starts. etcd ignores them.
 
 use std::io;
 use std::path::Path;
@@ -15,8 +14,20 @@ use super::{RecoverError, Recovery};
 const FORCED: &str = "forced";
 /// Lists the peer URLs of the members that a recovery has removed, until the member has served.
 const REMOVED_PEERS: &str = "removed-peers";
+/// An empty file that exists if only an offline tool has written the checksums in the database.
+const NEVER_STARTED: &str = "never-started";
 
 impl Recovery {
+    /// Whether a member of etch has run on this directory. Only etch writes checksums into the database.
+    pub fn has_run_etch(&self, disk: &dyn Disk, has_checksums: bool) -> Result<bool, RecoverError> {
+        Ok(has_checksums && !exists(disk, &self.member_dir().join(NEVER_STARTED))?)
+    }
+
+    /// Durably records that the checksums in the database are no sign of a start, or deletes that record.
+    pub fn set_never_started(&self, disk: &dyn Disk, is_set: bool) -> Result<(), RecoverError> {
+        set(disk, &self.member_dir().join(NEVER_STARTED), is_set)
+    }
+
     /// Whether the previous start had `--force-new-cluster`.
     pub fn was_forced(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
         exists(disk, &self.member_dir().join(FORCED))
@@ -24,11 +35,7 @@ impl Recovery {
 
     /// Durably records whether this start has `--force-new-cluster`.
     pub fn set_forced(&self, disk: &dyn Disk, is_forced: bool) -> Result<(), RecoverError> {
-        if is_forced == self.was_forced(disk)? {
-            return Ok(());
-        }
-        let path = self.member_dir().join(FORCED);
-        replace(disk, &path, is_forced.then_some("")).map_err(at(&path))
+        set(disk, &self.member_dir().join(FORCED), is_forced)
     }
 
     /// Returns the peer URLs of the members that a recovery has removed, if the member has not served since.
@@ -58,8 +65,15 @@ impl Recovery {
 
 /// Deletes the record of [`Recovery::save_removed_peers`] from the directory `member_dir`, if there is one.
 pub fn forget_removed_peers(disk: &dyn Disk, member_dir: &Path) -> Result<(), RecoverError> {
-    let path = member_dir.join(REMOVED_PEERS);
-    if exists(disk, &path)? { replace(disk, &path, None).map_err(at(&path)) } else { Ok(()) }
+    set(disk, &member_dir.join(REMOVED_PEERS), false)
+}
+
+/// Durably creates an empty file or deletes the file, unless that is already done.
+fn set(disk: &dyn Disk, path: &Path, is_set: bool) -> Result<(), RecoverError> {
+    if is_set == exists(disk, path)? {
+        return Ok(());
+    }
+    replace(disk, path, is_set.then_some("")).map_err(at(path))
 }
 
 /// Durably gives a file this content, or deletes the file.

@@ -8,6 +8,9 @@ use etch_disk::fs::Disk;
 use super::{RecoverError, Recovery};
 use crate::restore::parent;
 
+/// The address in the peer URL of a server that was started or restored without that setting.
+const DEFAULT_ADDRESS: &str = "localhost:2380";
+
 /// The data directories directly above and below `dir`, sorted. Debian's etcd has its data in `/var/lib/etcd/default`,
 /// others in `/var/lib/etcd`; and `member` is easily taken for the data directory.
 pub fn data_nearby(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
@@ -23,19 +26,17 @@ pub fn data_nearby(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
 impl Recovery {
     /// Fails if a directory directly above or below the data directory has the data of this member.
     ///
-    /// Nested instances have different peer URLs, so the data must have one of `peer_urls`, with any scheme. If the
-    /// settings give no peer URL, any data counts. A directory that is unreadable or in use does not count.
+    /// Nested instances have different peer URLs, so the data must have one of `peer_urls`, with any scheme. The default
+    /// URL on either side matches any URL. A directory that is unreadable or in use does not count.
     pub fn check_no_data_nearby(
         &self,
         disk: &dyn Disk,
-        peer_urls: Option<&[String]>,
+        peer_urls: &[String],
     ) -> Result<(), RecoverError> {
+        let is_same = |a: &str, b: &str| a == b || a == DEFAULT_ADDRESS || b == DEFAULT_ADDRESS;
         let is_ours = |dir: &PathBuf| {
-            let other = Self::new(dir.join("member/wal"), dir.join("member/snap"));
-            let Some(stored) = other.inspect(disk) else { return false };
-            let Some(ours) = peer_urls else { return true };
-            let mut theirs = stored.members.get(&stored.id).into_iter().flat_map(|m| &m.peer_urls);
-            theirs.any(|url| ours.iter().any(|own| address(own) == address(url)))
+            let theirs = Self::new(dir.join("member/wal"), dir.join("member/snap")).own_urls(disk);
+            theirs.iter().any(|url| peer_urls.iter().any(|own| is_same(address(own), address(url))))
         };
         let dir = parent(self.member_dir());
         let Some(found) = data_nearby(disk, dir).into_iter().find(is_ours) else { return Ok(()) };
@@ -45,6 +46,23 @@ impl Recovery {
             dir = dir.display(),
             found = found.display(),
         )))
+    }
+
+    /// Returns the stored peer URLs of the directory's member. If the WAL is elsewhere, the member's id is unknown, and
+    /// each member counts that may have written the database.
+    fn own_urls(&self, disk: &dyn Disk) -> Vec<String> {
+        let Ok(lock) = self.lock(disk) else { return Vec::new() };
+        drop(lock);
+        let own = self.inspect(disk).and_then(|mut stored| stored.members.remove(&stored.id));
+        if let Some(own) = own {
+            return own.peer_urls;
+        }
+        let rows = self.inspect_database(disk).unwrap_or_default().members;
+        let is_alone = rows.len() == 1;
+        rows.into_values()
+            .filter(|row| is_alone || row.has_run())
+            .flat_map(|row| row.peer_urls)
+            .collect()
     }
 }
 

@@ -33,6 +33,34 @@ impl Recovery {
         (is_other && offline::consistent_index(&database).ok()? == restored.index).then_some(place)
     }
 
+    /// Fails if the directory was restored, but the log in `--wal-dir` begins before any snapshot, at the index 0. The
+    /// log of a restore records the restore's snapshot, so that log is older. `applied` is the database's index.
+    pub fn check_log_knows_restore(
+        &self,
+        disk: &dyn Disk,
+        log_start: u64,
+        applied: u64,
+    ) -> Result<(), RecoverError> {
+        if log_start > 0 || applied == 0 || self.wal_dir == self.member_dir().join("wal") {
+            return Ok(());
+        }
+        let prefix = format!("{TERM:016x}-");
+        let is_of_restore = |name: &String| {
+            name.starts_with(&prefix) && Path::new(name).extension().is_some_and(|it| it == "snap")
+        };
+        // Lossy: a directory that cannot be read is no evidence of a restore.
+        if !disk.list(&self.snap_dir).unwrap_or_default().iter().any(is_of_restore) {
+            return Ok(());
+        }
+        Err(RecoverError::Refused(format!(
+            "the data was restored, but the log in {} is older than the restore, and would undo it. Move the files \
+             in that directory away, and move the files of the restore's log there. That log is in the --wal-dir of \
+             the restore, or in {}",
+            self.wal_dir.display(),
+            self.member_dir().join("wal").display()
+        )))
+    }
+
     /// Refuses a directory that has a [misplaced log](Recovery::misplaced_log).
     pub(crate) fn check_no_misplaced_log(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let Some(place) = self.misplaced_log(disk) else { return Ok(()) };

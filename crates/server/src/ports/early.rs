@@ -15,7 +15,7 @@ use etch_config::Config;
 use etch_member::Member;
 use etch_member::cluster::corruption;
 use etch_member::cluster::routes::HASH;
-use etch_member::start::{ListCheck, StartError};
+use etch_member::start::{ListCheck, StartError, Stopped};
 use etch_os::tcp;
 use etch_rpc::stop::StopSignal;
 use etch_rpc::{Protocol, sniff};
@@ -39,16 +39,19 @@ const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit of connections that are read concurrently. Others wait in the kernel's backlog.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Runs the [`ListCheck`] of a member that is the only voter of its cluster.
+/// Runs the [`ListCheck`] if the member is the only voter of its cluster.
 ///
 /// # Errors
 /// Another member in the flags runs as a separate cluster.
 pub fn check_listed(
     config: &Config,
-    member: &Member,
+    stopped: &Stopped<'_>,
     listeners: &[Arc<Listener>],
 ) -> anyhow::Result<()> {
-    let Some(check) = ListCheck::new(config, member) else { return Ok(()) };
+    let rows = stopped.sole_voter_members.as_deref();
+    let Some(check) = rows.and_then(|rows| ListCheck::new(config, &stopped.member, rows)) else {
+        return Ok(());
+    };
     serve_during(check.run(), listeners, |request| ready(check.answer(request.uri())))?
 }
 

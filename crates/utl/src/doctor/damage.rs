@@ -6,6 +6,7 @@ use std::path::Path;
 use etch_disk::backend::{Checked, Snapshot};
 use etch_disk::fs::{Open, RealDisk};
 use etch_disk::wal;
+use etch_raft_node::RecoverError;
 use etch_raft_node::restore::digest;
 
 use super::facts::{Input, Log};
@@ -209,6 +210,17 @@ fn misplaced_log(place: &Path, wal: &Path, targets: &[Target]) -> Finding {
         Target::Etch => Some((Severity::Error, "does not start")),
         Target::Etcd(_) => Some((Severity::Error, "does not start, or undoes the restore")),
     })
+}
+
+/// Returns the finding for a log from before a restore. `why` also says what to do.
+pub fn old_log(why: &RecoverError, targets: &[Target]) -> Finding {
+    Finding::new("old-log", "the log is older than the restored database", why.to_string()).on(
+        targets,
+        |target| match target {
+            Target::Etch => Some((Severity::Error, "does not start")),
+            Target::Etcd(_) => Some((Severity::Error, "undoes the restore")),
+        },
+    )
 }
 
 /// Returns the finding for a WAL directory that is missing or empty.

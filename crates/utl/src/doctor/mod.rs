@@ -28,6 +28,7 @@ use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{Snapshot, open_read_only};
 use etch_disk::fs::{Open, RealDisk};
 use etch_gotext as go;
+use etch_raft_node::Recovery;
 use etch_state::version::ETCD;
 
 use self::facts::{Data, Input, Log};
@@ -183,9 +184,8 @@ impl Doctor<'_> {
                     &targets,
                     &mut out,
                 );
-                // Only etch writes checksums.
-                let has_run_etch = checked.is_some_and(|it| it.bare_nodes < it.nodes);
-                self.judge(input, data, has_run_etch, &targets, &mut out)?;
+                let has_checksums = checked.is_some_and(|it| it.bare_nodes < it.nodes);
+                self.judge(input, data, has_checksums, &targets, &mut out)?;
             }
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
                 return Err(Failure::new(exit::ERROR, e.to_string()));
@@ -205,7 +205,7 @@ impl Doctor<'_> {
         &self,
         input: &Input,
         data: &Data,
-        has_run_etch: bool,
+        has_checksums: bool,
         targets: &[Target],
         out: &mut Vec<Finding>,
     ) -> Result<(), Failure> {
@@ -222,6 +222,10 @@ impl Doctor<'_> {
         };
         versions::look(data, log.as_ref(), targets, out);
         if let Some(log) = &log {
+            let (files, disk) = (Recovery::new(wal, snap), RealDisk::new());
+            let has_run_etch = files.has_run_etch(&disk, has_checksums).map_err(crate::failed)?;
+            let known = files.check_log_knows_restore(&disk, log.start.note.index(), data.applied);
+            out.extend(known.err().map(|why| damage::old_log(&why, targets)));
             let stage = self.settings.get("v2-deprecation");
             let may_drop = has_run_etch || stage.is_some_and(etch_config::may_drop_v2_content);
             versions::old_requests(log, may_drop, targets, out);
