@@ -130,6 +130,10 @@ func TestSecretsInMalformedSettings(t *testing.T) {
 	for _, words := range [][]string{
 		{"ETCDCTL_PASSWD=" + marked, asEtcdctl(t), "--endpoints=" + freeURL(t), "--dial-timeout=1ms", "--command-timeout=1ms", "get", "k"},
 		{asEtcdctl(t), "get", "k", "-p" + marked},
+		{asEtcdctl(t), "get", "k", "--dial-timeout", "--password=" + marked},
+		{asEtcdctl(t), "get", "k", "--endpoints=" + freeURL(t), "--cacert", "--user=root:" + marked},
+		{"ETCDCTL_DIAL_TIMEOUT=1s ETCDCTL_PASSWORD=" + marked, asEtcdctl(t), "--endpoints=" + freeURL(t), "--command-timeout=1ms", "get", "k"},
+		{programs["etch"], "grpc-proxy", "start", "--endpoints=" + freeURL(t), "--listen-addr=127.0.0.1:99999", "--user=root:" + marked},
 	} {
 		out, _ := run(t, "", append([]string{"env"}, words...)...)
 		checkNotPrinted(t, words[0], out)

@@ -38,7 +38,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("cli", &["gotext", "piecewise"]),
     ("yaml", &["gotext"]),
     ("values", &["gotext"]),
-    ("config", &["api", "os", "net", "tls", "yaml", "gotext", "auto-join-types"]),
+    ("config", &["api", "cli", "os", "net", "tls", "yaml", "gotext", "auto-join-types"]),
     // `member` serves no clients, so it must not use `rpc`, `json` or `transcode`.
     (
         "member",

@@ -17,6 +17,7 @@ mod man;
 mod out;
 mod parse;
 pub mod progress;
+pub mod redact;
 mod run;
 pub mod signals;
 pub mod stdio;

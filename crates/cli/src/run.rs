@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use crate::command::{Args, Command, Failure, Matches, Program};
 use crate::parse::{self, Selection, UsageError, find};
+use crate::redact;
 use crate::streams::{Streams, say};
 use crate::{complete, help, man};
 use etch_gotext::quote;
@@ -32,6 +33,7 @@ pub fn run(program: Program, words: &[String], streams: &mut Streams<'_>) -> u8 
     match call(&program, &found, &path, streams) {
         Ok(code) => code,
         Err(UsageError { why, meant }) => {
+            let why = redact::assignments(&why);
             let usage = help::usage(&program, &found, true);
             say(streams.err, &format!("Error: {why}\n{usage}\n"));
             if program.repeats_errors {
@@ -109,6 +111,7 @@ fn call(
     Ok(match (program.check)(&matches).and_then(|()| run(&matches)) {
         Ok(()) => 0,
         Err(Failure { code, text, cause }) => {
+            let (text, cause) = (redact::assignments(&text), redact::assignments(&cause));
             if !text.is_empty() {
                 say(streams.err, &format!("Error: {text}\n"));
             }

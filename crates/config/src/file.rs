@@ -139,7 +139,10 @@ impl Reader<'_> {
                 Some(group) => format!("{}.{name}", group.path),
                 None => name.clone(),
             };
-            if let Some(line) = key.duplicate {
+            if let Some((line, ignored)) = &key.duplicate {
+                if group.is_none() && matches!(ignored.value, Value::Keys(_)) {
+                    self.note_unread_demand(&path, *line, ignored);
+                }
                 let why = format!("this key is also in line {line}, which is ignored");
                 self.note(NoteKind::MisplacedKey, key.line, &path, &why);
             }
@@ -181,7 +184,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Records an unknown key that demands certificates, also in a misspelt section or with underscores.
+    /// Records an ignored key that demands certificates, also in a misspelt or repeated section, or with underscores.
     fn note_unread_demand(&mut self, path: &str, line: usize, node: &Node) {
         // Other unknown sections may only define YAML anchors.
         let Some(side) = ["client", "peer"].into_iter().find(|side| path.starts_with(side)) else {

@@ -79,7 +79,8 @@ fn invalid(line: usize, why: impl Into<String>) -> Invalid {
 /// Returns a warning if the key occurs twice in its YAML mapping, which happens when the `-`
 /// between two rules is forgotten.
 fn duplicate(key: &Key) -> Option<Invalid> {
-    let why = format!("`{}` is also in line {}, which is ignored", key.text, key.duplicate?);
+    let why =
+        format!("`{}` is also in line {}, which is ignored", key.text, key.duplicate.as_ref()?.0);
     Some(invalid(key.line, why))
 }
 

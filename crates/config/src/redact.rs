@@ -1,26 +1,10 @@
-//! Removes passwords from the messages about other settings.
-//!
-//! After a missing quote, line break or blank, a value or key includes the text that follows it in
-//! the environment file or the configuration file. That text can be the setting of a password.
+//! Removes passwords from the messages about the server's settings. See [`etch_cli::redact`].
 
+use etch_cli::redact::assignments_and_keys as message;
 use serde_json::Value;
 
 use crate::loaded::Loaded;
 use crate::note::Note;
-
-/// The ends of the names of all settings whose values are secret, in lower case and with dashes.
-const SECRET_NAMES: [&str; 7] = [
-    "password",
-    "passwd",
-    "pass",
-    "discovery-user",
-    "etcdctl-user",
-    "secret-access-key",
-    "session-token",
-];
-
-/// The beginning of the archive's key, which an operator may give in place of the key's file.
-const AGE_KEY: &str = "AGE-SECRET-KEY-";
 
 /// The beginning of the keys in the section that has a password.
 const LOGIN_SECTION: &str = "discovery-config.client.auth.";
@@ -42,24 +26,6 @@ pub(super) fn outcome(loaded: &mut Loaded, notes: &mut [Note]) {
     }
 }
 
-/// Hides the rest of each line after `NAME=`, where the name is that of a secret. `NAME:` counts only
-/// after a quote, because messages also use that form to name a setting.
-fn message(text: &str) -> String {
-    let redact = |line: &str| {
-        let quote = line.find('"').unwrap_or(line.len());
-        let is_assignment = |end: &usize| {
-            let rest = &line[*end..];
-            rest.starts_with('=') || (*end > quote && rest.starts_with(':'))
-        };
-        let age_key = line.find(AGE_KEY).map(|at| at + AGE_KEY.len() - 1);
-        match ends_of_names(line).into_iter().filter(is_assignment).chain(age_key).min() {
-            Some(end) => format!("{}***", &line[..=end]),
-            None => line.to_owned(),
-        }
-    };
-    text.split('\n').map(redact).collect::<Vec<_>>().join("\n")
-}
-
 /// An unknown key of the configuration file as it may be shown. `password:secret` is a single key in
 /// YAML, because no blank follows the colon.
 pub(super) fn key(key: &str) -> String {
@@ -78,13 +44,6 @@ pub(super) fn value(text: &str) -> String {
         Some((first, rest)) if rest.contains([':', '=']) => format!("{first} ***"),
         _ => text.to_owned(),
     }
-}
-
-/// The offsets in `text` at which the name of a secret ends.
-fn ends_of_names(text: &str) -> Vec<usize> {
-    let text = text.to_ascii_lowercase().replace('_', "-");
-    let names = SECRET_NAMES.iter().flat_map(|name| text.match_indices(name));
-    names.map(|(at, name)| at + name.len()).collect()
 }
 
 #[cfg(test)]

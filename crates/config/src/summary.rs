@@ -79,7 +79,7 @@ pub fn log_starting(config: &Config, log: &Logger, initialized: bool) {
         "auto-compaction-retention" => retention,
         "auto-compaction-interval" => retention,
         "discovery-token" => discovery.token,
-        "discovery-endpoints" => list(&discovery.endpoints).join(","),
+        "discovery-endpoints" => etch_net::urls::without_password(&list(&discovery.endpoints).join(",")),
         "discovery-dial-timeout" => discovery.dial_timeout,
         "discovery-request-timeout" => discovery.request_timeout,
         "discovery-keepalive-time" => discovery.keepalive_time,

@@ -17,7 +17,7 @@ pub fn line(level: &str, message: &str, fields: &[(&str, &str)]) {
         text.push(',');
         json::plain_text(name, &mut text);
         text.push(':');
-        json::plain_text(value, &mut text);
+        json::plain_text(&etch_cli::redact::assignments(value), &mut text);
     }
     text.push_str("}\n");
     // A failure to write to standard error cannot be reported.

@@ -96,11 +96,18 @@ impl Write for RecordedStderr {
     }
 }
 
-/// The command line for the log, without the passwords of endpoints.
+/// The command line for the log, without passwords. `--user` takes only a name, but the flag of that name in `etchctl` also
+/// takes a password.
 pub(crate) fn shown_args() -> Vec<String> {
-    std::env::args_os()
-        .map(|arg| etch_net::urls::without_password(&arg.to_string_lossy()))
-        .collect()
+    let mut is_user = false;
+    let shown = |arg: std::ffi::OsString| {
+        let arg = arg.to_string_lossy();
+        if std::mem::replace(&mut is_user, arg == "--user") {
+            return "***".to_owned();
+        }
+        etch_cli::redact::assignments(&etch_net::urls::without_password(&arg))
+    };
+    std::env::args_os().map(shown).collect()
 }
 
 #[cfg(test)]

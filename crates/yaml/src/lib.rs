@@ -54,9 +54,9 @@ pub struct Key {
     pub text: String,
     /// The key's line number, counted from 1.
     pub line: usize,
-    /// The line of a duplicate of this key in the same mapping, whose value is ignored. Keys merged
+    /// The line and the ignored value of a duplicate of this key in the same mapping. Keys merged
     /// with `<<` do not count as duplicates.
-    pub duplicate: Option<usize>,
+    pub duplicate: Option<(usize, Rc<Node>)>,
     is_merged: bool,
 }
 
@@ -271,9 +271,10 @@ impl Builder {
 fn put(keys: &mut Vec<(Key, Rc<Node>)>, positions: &mut Positions, key: Key, node: Rc<Node>) {
     let at = *positions.entry(key.text.to_ascii_lowercase()).or_insert(keys.len());
     let Some(entry) = keys.get_mut(at) else { return keys.push((key, node)) };
-    let ignored = if entry.0.text > key.text { key } else { mem::replace(entry, (key, node)).0 };
+    let (ignored, value) =
+        if entry.0.text > key.text { (key, node) } else { mem::replace(entry, (key, node)) };
     if !ignored.is_merged && !entry.0.is_merged {
-        entry.0.duplicate = Some(ignored.line);
+        entry.0.duplicate = Some((ignored.line, value));
     }
 }
 

@@ -116,6 +116,12 @@ mod tests {
                     String::new(),
                     ":1: ",
                 ),
+                (
+                    &*format!("{side}-transport-security: {{client-cert-auth: true}}\n"),
+                    "",
+                    String::new(),
+                    ":1: ",
+                ),
                 ("", "", format!("--{flag}"), "beside a configuration file"),
                 ("", "client-cert-auth: false", format!("{name}=true"), name.as_str()),
             ] {
