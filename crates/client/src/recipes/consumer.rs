@@ -2,15 +2,15 @@
 //!
 //! An item is taken by deleting its key, and the caller may cancel while that request is on its way. So
 //! a task sends the request, and holds the item for the next call. If no call comes, the task puts the
-//! item back.
+//! item back. If that fails, the task keeps the item, and tries again when the handle is dropped.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::mvccpb::KeyValue;
 use futures_util::future::BoxFuture;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
@@ -44,7 +44,7 @@ pub(super) struct Consumer {
     layout: Layout,
     /// The claim whose result no call has returned yet. Concurrent calls take turns at this lock, so
     /// that a waiting call gets the item of a canceled call.
-    claim: tokio::sync::Mutex<Option<Claim>>,
+    claim: Mutex<Option<Claim>>,
 }
 
 debug_fields!(Consumer { prefix });
@@ -53,7 +53,7 @@ impl Consumer {
     /// Creates a consumer of the queue called `name`.
     pub fn new(client: &Client, name: &[u8], layout: Layout) -> Consumer {
         let prefix = [name, b"/"].concat().into();
-        Consumer { client: client.clone(), prefix, layout, claim: tokio::sync::Mutex::default() }
+        Consumer { client: client.clone(), prefix, layout, claim: Mutex::default() }
     }
 
     /// Takes the first item; waits if there is none. Cancel-safe.
@@ -67,7 +67,7 @@ impl Consumer {
                     return Ok(item);
                 }
             }
-            *claim = Some(Claim::start(&self.client, self.layout, self.first().await?));
+            *claim = Some(Claim::start(&self.client, self.layout, self.first().await?).await);
         }
     }
 
@@ -95,31 +95,23 @@ impl Consumer {
     }
 }
 
-/// An item that is out of the queue. Either a call or the claim's task takes it from here.
-#[derive(Clone, Default)]
-struct HeldItem(Arc<Mutex<Option<Bytes>>>);
-
-impl HeldItem {
-    fn replace(&self, item: Option<Bytes>) -> Option<Bytes> {
-        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), item)
-    }
-}
+/// An item that is out of the queue. The claim's task holds the lock while it deletes the item's key or
+/// writes a new key, so that a call waits for the outcome.
+type HeldItem = Arc<Mutex<Option<Bytes>>>;
 
 /// An attempt to take one item. Dropping the claim puts the item back, unless a call has returned it.
 struct Claim {
     item: HeldItem,
-    /// Closed when the request to delete the item's key has ended. No value is ever sent.
-    is_deleting: watch::Receiver<()>,
     /// Closed when the claim is dropped. No value is ever sent.
     is_wanted: oneshot::Sender<()>,
     task: JoinHandle<Result<()>>,
 }
 
 impl Claim {
-    fn start(client: &Client, layout: Layout, kv: KeyValue) -> Claim {
+    async fn start(client: &Client, layout: Layout, kv: KeyValue) -> Claim {
         let item = HeldItem::default();
-        let (deleting, is_deleting) = watch::channel(());
-        let (is_wanted, unwanted) = oneshot::channel::<()>();
+        let mut deleting = item.clone().lock_owned().await;
+        let (is_wanted, mut unwanted) = oneshot::channel::<()>();
         let runtime = &client.core.runtime;
         let (client, held) = (client.clone(), item.clone());
         let work = async move {
@@ -127,22 +119,26 @@ impl Claim {
             if !client.txn().when(unchanged).then(delete(&kv.key)).await?.succeeded {
                 return Ok(());
             }
-            held.replace(Some(kv.value));
+            *deleting = Some(kv.value);
             drop(deleting);
-            let _ = tokio::time::timeout(HOLD_TIME, unwanted).await;
-            let Some(item) = held.replace(None) else { return Ok(()) };
-            put_back(&client, layout, &kv.key, &item).await.inspect_err(|error| {
+            if tokio::time::timeout(HOLD_TIME, &mut unwanted).await.is_err() {
+                let Err(error) = put_back(&client, layout, &kv.key, &held).await else {
+                    return Ok(());
+                };
+                tracing::warn!(key = ?kv.key, %error, "cannot put back the item of a canceled dequeue");
+                let _ = unwanted.await;
+            }
+            put_back(&client, layout, &kv.key, &held).await.inspect_err(|error| {
                 tracing::warn!(key = ?kv.key, %error, "the item of a canceled dequeue may be lost");
             })
         };
-        Claim { item, is_deleting, is_wanted, task: runtime.spawn(work.in_current_span()) }
+        Claim { item, is_wanted, task: runtime.spawn(work.in_current_span()) }
     }
 
     /// Returns the item, or `None` if another consumer was faster or the item is back in the queue.
     /// Cancel-safe.
     async fn result(&mut self) -> Result<Option<Bytes>> {
-        let _ = self.is_deleting.changed().await;
-        if let Some(item) = self.item.replace(None) {
+        if let Some(item) = self.item.lock().await.take() {
             return Ok(Some(item));
         }
         // The task is canceled only when the runtime ends.
@@ -150,19 +146,29 @@ impl Claim {
     }
 }
 
-/// Adds the item that had the key `key` to the queue again. The item gets a new key, because a
-/// priority queue may have given the old key to another item.
-async fn put_back(client: &Client, layout: Layout, key: &[u8], item: &Bytes) -> Result<()> {
+/// Adds the item that had the key `key` to the queue again, unless a call takes the item first. After a
+/// failure, the item is still in `held`.
+///
+/// The item gets a new key, because a priority queue may have given the old key to another item.
+async fn put_back(client: &Client, layout: Layout, key: &[u8], held: &HeldItem) -> Result<()> {
     let group = &key[..key.iter().rposition(|byte| *byte == b'/').unwrap_or(key.len())];
+    let attempt = || async move {
+        let mut held = held.lock().await;
+        if let Some(item) = &*held {
+            (layout.append)(client, group, item).await?;
+        }
+        *held = None;
+        Ok::<(), Error>(())
+    };
     for _ in 1..PUT_BACK_ATTEMPTS {
-        match (layout.append)(client, group, item).await {
+        match attempt().await {
             // The write has gone to another cluster.
             Err(Error::ClusterMismatch { .. }) => {}
-            // Repeating a write that may have happened could add the item twice.
+            // Each repetition of a write that may have happened could add another copy of the item.
             Err(error) if !error.may_have_happened() && error != Error::Closed => {}
             done => return done,
         }
         tokio::time::sleep(PUT_BACK_RETRY_DELAY).await;
     }
-    (layout.append)(client, group, item).await
+    attempt().await
 }

@@ -60,11 +60,15 @@ impl Queue {
     /// Safe to cancel. If the call has already taken an item, the next call on this handle returns that
     /// item. After 1 s, or when the handle is dropped, the item goes back to the end of the queue in the
     /// background. Call [`Queue::close`] before you close the client or end the program.
+    ///
+    /// If the item cannot go back, the handle keeps it for the next call. If the failed write was
+    /// applied all the same, the item is delivered twice.
     pub async fn dequeue(&self) -> Result<Bytes> {
         self.consumer.take().await
     }
 
     /// Drops the handle, and waits until the item of a canceled [`Queue::dequeue`] is back in the queue.
+    /// After an error, that item may be lost.
     ///
     /// # Cancel safety
     ///
@@ -129,12 +133,15 @@ impl PriorityQueue {
     ///
     /// Safe to cancel, like [`Queue::dequeue`]. An item that goes back keeps its priority. Call
     /// [`PriorityQueue::close`] before you close the client or end the program.
+    ///
+    /// Like [`PriorityQueue::enqueue`], putting an item back needs the permission to read and write the
+    /// prefix `__NAME/`, where `NAME` is the queue's name.
     pub async fn dequeue(&self) -> Result<Bytes> {
         self.consumer.take().await
     }
 
     /// Drops the handle, and waits until the item of a canceled [`PriorityQueue::dequeue`] is back in
-    /// the queue.
+    /// the queue. After an error, that item may be lost.
     ///
     /// # Cancel safety
     ///

@@ -1,14 +1,18 @@
 //! What the calls that wait leave behind if they are canceled, at each point at which they can be.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::task::Poll;
 
+use etch_api::Method;
+use etch_api::pb::{etcdserverpb as pb, mvccpb::KeyValue};
 use etch_client::concurrency::{Election, Mutex, Session};
 use etch_client::recipes::{Barrier, DoubleBarrier, PriorityQueue, Queue, RwLock};
-use etch_client::{Bytes, Client, Error, Result};
+use etch_client::{Bytes, Client, Error, EtcdError, Result};
 use futures_util::{FutureExt, StreamExt};
 
-use crate::common::{each, until};
+use crate::common::{Mock, client, each, run, until};
 
 /// Polls the future at most `polls` times, and drops it the next time that it is woken.
 async fn cancel_after<T>(mut polls: usize, future: impl Future<Output = T>) -> Option<T> {
@@ -119,6 +123,86 @@ fn a_job_that_goes_back_keeps_its_priority_and_replaces_no_other_job() {
             assert_eq!(other.dequeue().await.expect("a job"), job);
         }
     });
+}
+
+/// A mock member whose queue has one job. The member refuses writes with `refusal` until it is repaired.
+struct Refusing {
+    mock: Mock,
+    deletes: Arc<AtomicUsize>,
+    writes: Arc<AtomicUsize>,
+    is_repaired: Arc<AtomicBool>,
+}
+
+impl Refusing {
+    async fn start(refusal: EtcdError) -> Refusing {
+        let [deletes, writes] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
+        let is_repaired = Arc::new(AtomicBool::new(false));
+        let shared = (deletes.clone(), writes.clone(), is_repaired.clone());
+        let mock = Mock::start(move |mut call| {
+            let (deletes, writes, is_repaired) = shared.clone();
+            async move {
+                if call.head.uri.path() == Method::Range.path() {
+                    let job = KeyValue { key: "q/1".into(), value: "job".into(), ..<_>::default() };
+                    call.say(&pb::RangeResponse { kvs: vec![job], ..<_>::default() });
+                    return call.end(0, "");
+                }
+                let txn = call.next::<pb::TxnRequest>().await.expect("a transaction");
+                let is_put =
+                    matches!(txn.success[0].request, Some(pb::request_op::Request::RequestPut(_)));
+                let is_refused = is_put && !is_repaired.load(SeqCst);
+                (if is_put { writes } else { deletes }).fetch_add(1, SeqCst);
+                if is_refused {
+                    return call.end(refusal.code() as u32, refusal.message());
+                }
+                call.say(&pb::TxnResponse { succeeded: true, ..<_>::default() });
+                call.end(0, "");
+            }
+        });
+        Refusing { mock: mock.await, deletes, writes, is_repaired }
+    }
+
+    /// Returns a queue that has tried to put back the job of a canceled `dequeue`.
+    async fn queue_after_refusal(&self) -> Queue {
+        let queue = Queue::new(&client(&self.mock.endpoint).await, "q");
+        while self.writes.load(SeqCst) == 0 {
+            self.deletes.store(0, SeqCst);
+            let mut polls = 1;
+            while cancel_after(polls, queue.dequeue()).await.is_none() {
+                if self.deletes.load(SeqCst) > 0 {
+                    until("the job is refused", || async { self.writes.load(SeqCst) > 0 }).await;
+                    break;
+                }
+                polls += 1;
+            }
+        }
+        queue
+    }
+}
+
+#[test]
+fn a_job_that_cannot_go_back_is_kept_for_the_next_call() {
+    for refusal in [EtcdError::NoSpace, EtcdError::PermissionDenied] {
+        run(async {
+            let member = Refusing::start(refusal).await;
+            let queue = member.queue_after_refusal().await;
+            assert_eq!(queue.dequeue().await.expect("the job"), "job");
+            assert_eq!(member.deletes.load(SeqCst), 1);
+            queue.close().await.expect("no job is left");
+        });
+    }
+}
+
+#[test]
+fn close_tries_again_to_put_a_job_back() {
+    for is_repaired in [false, true] {
+        run(async {
+            let member = Refusing::start(EtcdError::NoSpace).await;
+            let queue = member.queue_after_refusal().await;
+            member.is_repaired.store(is_repaired, SeqCst);
+            assert_eq!(queue.close().await.is_ok(), is_repaired);
+            assert_eq!(member.writes.load(SeqCst), 2);
+        });
+    }
 }
 
 /// Cancels a call that creates a key below `l/` later and later, and checks that the key goes away.
