@@ -33,19 +33,26 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// # The cluster ID
 ///
-/// A member that has lost its data can start an empty cluster, which has another ID. The client refuses
+/// A member that has lost its data can start an empty cluster with another ID. The client refuses
 /// the responses of another cluster with [`Error::ClusterMismatch`]. A new client takes the ID of its
 /// first response. If more than half of its endpoints have another ID, it soon takes that ID instead.
 ///
-/// Once more than half of the endpoints have given the ID, it changes only for a restore:
+/// Once more than half of the endpoints have given the ID, the client stops sending calls to an endpoint
+/// that has answered with another ID, until that endpoint is repaired. The ID then changes only for a
+/// restore:
 ///
 /// - An endpoint that has answered with the old ID has the new ID.
 /// - More than half of the endpoints have the new ID.
 /// - The new revision is above 1,000,000, and above each revision that the client has seen. The restores
-///   in etch's manual raise the revision that far. After any other restore, restart the program.
+///   in etch's manual raise the revision that far. Otherwise calls fail until the program restarts.
 ///
 /// When the ID changes, calls continue. All sessions, lease renewals and watches from before end with
 /// [`Error::ClusterMismatch`], because a restored lease may have lost its lock.
+///
+/// **The client does not notice a loss of data that keeps the ID.** The ID comes from the peer URLs and
+/// `--initial-cluster-token`. So it stays if a single server or a whole cluster starts empty with its
+/// usual flags, or is restored without a new token. A recovery from a lost quorum can keep it too. Calls
+/// then succeed, a watch can miss events, and a lock can have two holders, so restart the program.
 ///
 /// ```
 /// use etch_client::Client;
@@ -121,6 +128,7 @@ impl Client {
         if !core.balancer.dialer.is_typed {
             core.confirm_cluster();
         }
+        core.await_repairs();
         let kv: Arc<dyn Kv> = Arc::new(CoreKv(core.clone()));
         let lease: Arc<dyn Lease> = Arc::new(CoreLease::new(core.clone()));
         let watcher: Arc<dyn Watcher> = Arc::new(CoreWatcher::new(core.clone()));

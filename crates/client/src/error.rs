@@ -47,8 +47,8 @@ pub enum Error {
     /// The client was closed.
     Closed,
     /// An endpoint belongs to another cluster. Sessions, lease renewals and watches also end with this
-    /// error when their cluster gets a new ID. After a restore that has not raised the revision, all calls
-    /// fail with it until the program restarts: see [`Client`](crate::Client#the-cluster-id).
+    /// error when their cluster gets a new ID. If the revision was not raised too, all calls fail with
+    /// it until the program restarts: see [`Client`](crate::Client#the-cluster-id).
     ClusterMismatch {
         /// The cluster ID in earlier responses.
         expected: u64,

@@ -88,7 +88,7 @@ impl Client {
         let mut avoid = None;
         let mut renewed = false;
         loop {
-            let picked = self.core.balancer.pick(avoid.as_ref()).await?;
+            let picked = self.core.pick(avoid.as_ref()).await?;
             let generation = self.core.tokens.generation();
             let error = match self.open_snapshot(&picked).await {
                 Ok(snapshot) => return Ok(snapshot),

@@ -46,7 +46,8 @@ impl Voters {
 /// The address of an endpoint, and the header of its response.
 pub(super) type Answer = (String, ResponseHeader);
 
-/// The cluster ID that a client expects. Receivers are woken only for the first ID and for a new epoch.
+/// The cluster ID that a client expects. Receivers are woken only for the first ID, for a new epoch, and
+/// when the first endpoint becomes foreign.
 pub(crate) struct ClusterId {
     state: watch::Sender<State>,
     /// Whether the first ID stays forever.
@@ -74,7 +75,9 @@ impl State {
         Error::ClusterMismatch { expected: self.previous_id, found: self.id }
     }
 
-    fn record(&mut self, address: &str, header: &ResponseHeader, voters: &Voters) {
+    /// Records an answer. Returns whether its endpoint is the first to become foreign.
+    fn record(&mut self, address: &str, header: &ResponseHeader, voters: &Voters) -> bool {
+        let had_none = self.foreign.is_empty();
         if self.answered.len() + self.foreign.len() >= ENDPOINTS_MAX {
             self.answered.clear();
             self.foreign.clear();
@@ -87,6 +90,7 @@ impl State {
             self.foreign.insert(address.to_owned());
         }
         self.is_confirmed |= voters.most(|address| self.answered.contains(address));
+        had_none && !self.foreign.is_empty()
     }
 
     /// Returns the ID that replaces the current ID because of these answers.
@@ -131,8 +135,8 @@ impl ClusterId {
                 state.id = found;
             }
             expected = state.id;
-            state.record(address, header, &voters);
-            is_first
+            let is_first_foreign = state.record(address, header, &voters);
+            is_first || is_first_foreign
         });
         if expected == found { Ok(()) } else { Err(Error::ClusterMismatch { expected, found }) }
     }
@@ -152,10 +156,11 @@ impl ClusterId {
                 let epoch = Epoch(state.epoch.0 + 1);
                 *state = State { id, previous_id: state.id, epoch, ..State::default() };
             }
+            let mut must_wake = successor.is_some();
             for (address, header) in answers {
-                state.record(address, header, voters);
+                must_wake |= state.record(address, header, voters);
             }
-            successor.is_some()
+            must_wake
         });
     }
 
@@ -171,6 +176,18 @@ impl ClusterId {
     /// Whether the endpoint `address` has answered with the current ID.
     pub fn has_answered(&self, address: &str) -> bool {
         self.state.borrow().answered.contains(address)
+    }
+
+    /// Whether the latest answer of the endpoint `address` has contradicted a confirmed ID.
+    pub(super) fn is_foreign(&self, address: &str) -> bool {
+        let state = self.state.borrow();
+        state.is_confirmed && state.foreign.contains(address)
+    }
+
+    /// Completes when the latest answer of some endpoint has another ID, or the client is dropped.
+    pub(super) fn until_any_foreign(&self) -> impl Future<Output = ()> + use<> {
+        let mut state = self.state.subscribe();
+        async move { drop(state.wait_for(|state| !state.foreign.is_empty()).await) }
     }
 
     pub(super) fn is_confirmed(&self) -> bool {

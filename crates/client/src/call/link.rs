@@ -168,7 +168,7 @@ impl<Q: Message + Send + 'static, A: Message + Default + Send + 'static> Link<Q,
         let endpoint = self.endpoint.clone();
         let (out, requests) = unbounded_channel();
         let opening = async move {
-            let picked = core.balancer.pick(avoid.as_ref()).await?;
+            let picked = core.pick(avoid.as_ref()).await?;
             drop(avoid);
             endpoint.get_or_init(|| Arc::downgrade(&picked.endpoint));
             let requests = UnboundedReceiverStream::new(requests);

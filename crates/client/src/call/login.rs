@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse, FusedFuture};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::{sleep, timeout};
 
 use super::erased::{Erased, ErasedResponse, typed};
@@ -24,6 +25,8 @@ use crate::net::endpoint::Endpoint;
 const LEADER_PAUSE: Duration = Duration::from_millis(100);
 /// How often the client checks the member of an unanswered login, and the timeout of that check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the other endpoints have to contradict a member that has authentication turned off.
+const SECOND_OPINION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response to a login, and the endpoint that has answered.
 type Login = (pb::AuthenticateResponse, Arc<Endpoint>);
@@ -40,7 +43,7 @@ impl Core {
         let mut leaderless = 0_usize;
         let mut avoid = None;
         loop {
-            let picked = self.balancer.pick(avoid.as_ref()).await?;
+            let picked = self.pick(avoid.as_ref()).await?;
             avoid = Some(picked.endpoint.clone());
             let mut latest = self.try_log_in(picked.clone()).boxed();
             let error = tokio::select! {
@@ -58,6 +61,9 @@ impl Core {
                     continue;
                 }
             };
+            if error.is(EtcdError::AuthNotEnabled) {
+                return self.log_in_elsewhere(&picked.endpoint).await.unwrap_or(Err(error));
+            }
             if !error.is_transient() && !self.is_for_voters(&error) {
                 return Err(error);
             }
@@ -77,6 +83,39 @@ impl Core {
                 return Err(error);
             }
         }
+    }
+
+    /// Tries the login at the other endpoints after `first` has answered that authentication is off,
+    /// because a wiped member gives that answer too. Returns `None` if a majority agrees with `first`, or
+    /// if no endpoint checks the password in time.
+    async fn log_in_elsewhere(&self, first: &Arc<Endpoint>) -> Option<Result<Login>> {
+        let endpoints = self.balancer.endpoints();
+        let mut logins = FuturesUnordered::new();
+        for endpoint in endpoints.iter() {
+            if !Arc::ptr_eq(endpoint, first) && !self.cluster.is_foreign(&endpoint.address.text) {
+                logins.push(async move {
+                    Some(self.try_log_in(self.balancer.pick_unless_down(endpoint).await?).await)
+                });
+            }
+        }
+        let contradiction = async {
+            let mut agreeing = 1;
+            while 2 * agreeing <= endpoints.len() {
+                match logins.next().await? {
+                    Some(Err(error)) if error.is(EtcdError::AuthNotEnabled) => agreeing += 1,
+                    Some(Err(error)) if !error.is(EtcdError::AuthFailed) => {}
+                    None => {}
+                    checked => return checked,
+                }
+            }
+            None
+        };
+        // The dial timeout limits the first login, which a silent endpoint must not make fail.
+        let limit = match self.config.dial_timeout {
+            Duration::ZERO => SECOND_OPINION_TIMEOUT,
+            dial_timeout => SECOND_OPINION_TIMEOUT.min(dial_timeout / 2),
+        };
+        timeout(limit, contradiction).await.ok()?
     }
 
     async fn try_log_in(&self, picked: Picked) -> Result<Login> {

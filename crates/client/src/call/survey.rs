@@ -1,5 +1,5 @@
 //! Checks the cluster ID of each response, and asks the endpoints for their IDs when the rules of
-//! `cluster_id` need a majority.
+//! `cluster_id` need a majority. Also keeps calls away from the endpoints of another cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,14 +19,51 @@ use super::unary::Attempt;
 use super::{CallOptions, Core};
 use crate::error::Result;
 use crate::net::balancer::Picked;
+use crate::net::endpoint::Endpoint;
 
 /// How long an endpoint has to tell its cluster ID.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first and the longest pause between the surveys of a client whose ID is not confirmed.
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// How often the client asks whether an endpoint of another cluster is repaired.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Core {
+    /// Picks a connected endpoint, if possible not `avoid`. An endpoint of another cluster is picked
+    /// only if no other endpoint is connected.
+    pub async fn pick(&self, avoid: Option<&Arc<Endpoint>>) -> Result<Picked> {
+        self.balancer.pick(avoid, |address| self.cluster.is_foreign(address)).await
+    }
+
+    /// Asks an endpoint of another cluster for its ID again. Fails if the answer is still refused.
+    pub(super) async fn recheck(&self, picked: &Picked) -> Result<()> {
+        let address = &picked.endpoint.address.text;
+        if !self.cluster.is_foreign(address) {
+            return Ok(());
+        }
+        let header = timeout(SURVEY_TIMEOUT, Box::pin(self.identify(picked))).await.ok().flatten();
+        self.check_cluster(header.as_ref(), address).await
+    }
+
+    /// Spawns a task that rechecks the endpoints of another cluster, which get no calls that could show
+    /// their repair.
+    pub fn await_repairs(self: &Arc<Self>) {
+        let core = Arc::downgrade(self);
+        self.runtime.spawn(async move {
+            while let Some(is_needed) = core.upgrade().map(|it| it.cluster.until_any_foreign()) {
+                is_needed.await;
+                sleep(RECHECK_INTERVAL).await;
+                let Some(core) = core.upgrade().filter(|core| !core.is_closed()) else { return };
+                for endpoint in core.balancer.endpoints().iter() {
+                    if let Some(sender) = endpoint.sender() {
+                        let _ = core.recheck(&Picked { endpoint: endpoint.clone(), sender }).await;
+                    }
+                }
+            }
+        });
+    }
+
     /// Checks the cluster ID in a response from the endpoint `address`, which may begin a new epoch.
     /// Waits only if the ID is new.
     pub async fn check_cluster(
@@ -74,7 +111,7 @@ impl Core {
         });
     }
 
-    fn voters(&self) -> Voters {
+    pub(super) fn voters(&self) -> Voters {
         let endpoints = self.balancer.endpoints();
         Voters {
             addresses: endpoints.iter().map(|endpoint| endpoint.address.text.clone()).collect(),

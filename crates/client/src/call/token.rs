@@ -83,6 +83,10 @@ impl Core {
             }
             Err(error) => return Err(error),
         };
+        // The login gives a new client its cluster ID. Another ID is left to the call that follows.
+        if let Some(header) = answer.header.filter(|header| header.cluster_id != 0) {
+            let _ = self.cluster.accept(&from.address.text, &header, || self.voters());
+        }
         let token = answer.token.parse();
         self.tokens.set(Some(token.map_err(|_| Error::Malformed("a token".into()))?));
         // Prefer the member that issued the token. Other members may not have applied the login

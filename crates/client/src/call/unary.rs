@@ -226,7 +226,12 @@ impl Core {
     ) -> Result<Box<dyn ErasedResponse>> {
         loop {
             let picked = match via {
-                Via::Any => self.balancer.pick(retry.avoid.as_ref()).await?,
+                Via::Any => {
+                    let picked = self.pick(retry.avoid.as_ref()).await?;
+                    // Another cluster would store a write, and its refusals have no ID.
+                    self.recheck(&picked).await?;
+                    picked
+                }
                 Via::One(endpoint) => self.balancer.pick_one(endpoint).await?,
             };
             let is_abandoned =

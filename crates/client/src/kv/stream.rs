@@ -153,7 +153,7 @@ impl RangeCall {
             }
             let generation = self.core.tokens.generation();
             let picked = match self.state {
-                RangeCallState::Closed => match self.core.balancer.pick(avoid.as_ref()).await {
+                RangeCallState::Closed => match self.core.pick(avoid.as_ref()).await {
                     Ok(picked) => Some(picked),
                     // The wait for an endpoint has timed out already, so there is no retry.
                     Err(error) => {

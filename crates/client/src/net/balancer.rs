@@ -94,9 +94,14 @@ impl Balancer {
     }
 
     /// Picks a connected endpoint, waiting up to the dial timeout. `avoid` is picked only if no
-    /// other endpoint is connected.
-    pub async fn pick(&self, avoid: Option<&Arc<Endpoint>>) -> Result<Picked> {
-        self.wait(|| self.pick_now(avoid), || self.endpoints().iter().map(why_of).collect()).await
+    /// other endpoint is connected, and an endpoint that `is_foreign` comes even after `avoid`.
+    pub async fn pick(
+        &self,
+        avoid: Option<&Arc<Endpoint>>,
+        is_foreign: impl Fn(&str) -> bool,
+    ) -> Result<Picked> {
+        let why = || self.endpoints().iter().map(why_of).collect();
+        self.wait(|| self.pick_now(avoid, &is_foreign), why).await
     }
 
     /// Sends calls to this endpoint for `PREFER_AFTER_LOGIN`, as long as the endpoint is available.
@@ -121,6 +126,18 @@ impl Balancer {
             Some(Picked { endpoint: endpoint.clone(), sender })
         };
         self.wait(now, || vec![why_of(endpoint)]).await
+    }
+
+    /// Waits until `endpoint` is connected. Returns `None` once a connection has failed.
+    pub async fn pick_unless_down(&self, endpoint: &Arc<Endpoint>) -> Option<Picked> {
+        loop {
+            let changed = self.changed.notified();
+            match endpoint.sender() {
+                Some(sender) => return Some(Picked { endpoint: endpoint.clone(), sender }),
+                None if endpoint.why().0.is_empty() => changed.await,
+                None => return None,
+            }
+        }
     }
 
     /// Returns the error for a call that has timed out, if none of `endpoints` is connected and an
@@ -164,11 +181,16 @@ impl Balancer {
         }
     }
 
-    fn pick_now(&self, avoid: Option<&Arc<Endpoint>>) -> Option<Picked> {
+    fn pick_now(
+        &self,
+        avoid: Option<&Arc<Endpoint>>,
+        is_foreign: impl Fn(&str) -> bool,
+    ) -> Option<Picked> {
         let avoided =
             |endpoint: &Arc<Endpoint>| avoid.is_some_and(|avoid| Arc::ptr_eq(avoid, endpoint));
         if let Some(preferred) = self.preferred()
             && !avoided(&preferred.endpoint)
+            && !is_foreign(&preferred.endpoint.address.text)
         {
             return Some(preferred);
         }
@@ -176,11 +198,14 @@ impl Balancer {
         let start = self.next.fetch_add(1, Ordering::Relaxed);
         let mut second = None;
         let mut last = None;
+        let mut foreign = None;
         for at in 0..endpoints.len() {
             let endpoint = &endpoints[(start.wrapping_add(at)) % endpoints.len()];
             let Some(sender) = endpoint.sender() else { continue };
             let picked = Picked { endpoint: endpoint.clone(), sender };
-            if avoided(endpoint) {
+            if is_foreign(&endpoint.address.text) {
+                foreign.get_or_insert(picked);
+            } else if avoided(endpoint) {
                 last = Some(picked);
             } else if endpoint.is_suspect() {
                 second.get_or_insert(picked);
@@ -188,7 +213,7 @@ impl Balancer {
                 return Some(picked);
             }
         }
-        second.or(last)
+        second.or(last).or(foreign)
     }
 }
 

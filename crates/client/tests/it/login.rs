@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
-use etch_client::{Client, Config, EtcdError};
+use etch_client::{Client, Config, Error, EtcdError, Route};
 use tokio::sync::watch;
 
 use crate::common::mock::Call;
+use crate::common::server::closed_endpoint;
 use crate::common::{LIMIT, Mock, Proxy, run, until};
 
 #[derive(Clone, Copy, PartialEq)]
@@ -187,4 +188,52 @@ async fn renew(call: &mut Call) -> Option<()> {
     let request = call.next::<pb::LeaseKeepAliveRequest>().await?;
     call.say(&pb::LeaseKeepAliveResponse { header: None, id: request.id, ttl: 6 });
     Some(())
+}
+
+/// Starts a member of the cluster `cluster_id` that answers logins, with `refusal` if there is one, and
+/// status requests.
+async fn member_of(cluster_id: u64, refusal: Option<EtcdError>) -> Mock {
+    Mock::start(move |mut call| async move {
+        let header = Some(pb::ResponseHeader { cluster_id, ..<_>::default() });
+        match refusal {
+            _ if is(&call, Method::Status) => {
+                call.say(&pb::StatusResponse { header, ..<_>::default() });
+            }
+            Some(error) => return call.end(error.code() as u32, error.message()),
+            None => call.say(&pb::AuthenticateResponse { header, token: "token".into() }),
+        }
+        call.end(0, "");
+    })
+    .await
+}
+
+#[test]
+fn a_login_passes_over_a_wiped_member_and_gives_the_cluster_id() {
+    run(async {
+        let wiped = member_of(2, Some(EtcdError::AuthNotEnabled)).await;
+        let accepting = member_of(1, None).await;
+        let refusing = member_of(1, Some(EtcdError::AuthFailed)).await;
+        let connect = async |member: &Mock| {
+            let endpoints = [wiped.endpoint.clone(), closed_endpoint(), member.endpoint.clone()];
+            let config = Config::new(endpoints).user("ann", "secret").dial_timeout(LIMIT);
+            Client::connect_typed(config, Route::Direct).await
+        };
+        // The first login goes to the member that connects first.
+        for _ in 0..20 {
+            let client = connect(&accepting).await.expect("a login");
+            let mismatch = Error::ClusterMismatch { expected: 1, found: 2 };
+            assert_eq!(client.status(&wiped.endpoint).await.expect_err("wiped"), mismatch);
+            assert!(connect(&refusing).await.expect_err("refused").is(EtcdError::AuthFailed));
+        }
+    });
+}
+
+#[test]
+fn a_silent_endpoint_does_not_fail_the_login_if_authentication_is_off() {
+    run(async {
+        let open = member_of(1, Some(EtcdError::AuthNotEnabled)).await;
+        let frozen = Member::start(Condition::Frozen).await;
+        let config = Config::new([&open.endpoint, &frozen.mock.endpoint]).user("ann", "secret");
+        Client::connect(config.dial_timeout(LIMIT)).await.expect("a client");
+    });
 }

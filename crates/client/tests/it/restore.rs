@@ -1,6 +1,7 @@
 //! A client whose cluster gets a new ID. `TestClientsSurviveRestores` runs the real restores.
 
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use etch_client::concurrency::Session;
 use etch_client::naming::{Endpoint, Manager};
@@ -172,6 +173,41 @@ fn a_wiped_member_does_not_take_the_client_from_its_cluster() {
 }
 
 #[test]
+fn calls_avoid_a_wiped_member_until_it_is_repaired() {
+    each(async |cluster| {
+        let mut stray = Server::start(cluster.kind).await;
+        let members = [
+            Moving::start(&stray).await,
+            Moving::start(&cluster).await,
+            Moving::start(&cluster).await,
+        ];
+        let endpoints = members.iter().map(|member| &member.proxy.endpoint);
+        let client = Client::connect(Config::new(endpoints)).await.expect("a client");
+        for member in &members[1..] {
+            assert!(!member.is_refused_by(&client).await);
+        }
+        assert!(members[0].is_refused_by(&client).await);
+        let lease = client.lease_grant(600).await.expect("grant").id;
+        // The calls must go on for longer than the client avoids an endpoint that has failed once.
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_millis(1500) {
+            client.put("a", "2").lease(lease).await.expect("put");
+        }
+
+        // `move_to` may refuse a connection, after which the client prefers other endpoints anyway.
+        *members[0].target.lock().unwrap() = cluster.address().to_owned();
+        stray.kill();
+        let value = "x".repeat(50_000);
+        until("the member gets calls", || async {
+            let asked = members[0].proxy.asked();
+            client.get(value.as_str()).await.expect("get");
+            members[0].proxy.asked() >= asked + value.len()
+        })
+        .await;
+    });
+}
+
+#[test]
 fn a_client_with_one_endpoint_does_not_follow_a_wiped_member() {
     each(async |cluster| {
         let stray = Server::start(cluster.kind).await;
@@ -179,13 +215,18 @@ fn a_client_with_one_endpoint_does_not_follow_a_wiped_member() {
         let client = client(&address.proxy.endpoint).await;
         client.put("a", "1").await.expect("put");
         address.move_to(&stray).await;
-        // The refused writes raise the empty cluster's revision above that of the real cluster.
+        // Other clients raise the empty cluster's revision above that of the real cluster.
+        let other = stray.client().await;
+        for _ in 0..5 {
+            other.put("b", "").await.expect("put");
+        }
         assert!(address.is_refused_by(&client).await);
         for _ in 0..5 {
             let error = client.put("a", "2").await.expect_err("another cluster");
             assert!(matches!(error, Error::ClusterMismatch { .. }), "{error:?}");
             assert!(error.to_string().ends_with("restart the program"));
         }
+        assert_eq!(other.get("a").await.expect("get").count, 0, "no write was sent");
         address.move_to(&cluster).await;
         assert_eq!(client.get("a").await.expect("get").kvs[0].value, "1");
     });
