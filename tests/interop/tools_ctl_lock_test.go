@@ -79,6 +79,15 @@ func TestLostLockStopsItsCommand(t *testing.T) {
 	}
 }
 
+func TestLockWithoutACommandFailsIfItsKeyIsDeleted(t *testing.T) {
+	t.Parallel()
+	s := startServer(t, "etch")
+	l := live(t, s, linkTo(t, "etchctl"), nil, "lock", "--ttl=600", "job")
+	l.await(1)
+	ok[*clientv3.DeleteResponse](t)(newClient(t, s).Delete(timeout(), "job/", clientv3.WithPrefix()))
+	hasParts(t, "lock", l.end(), "Error: the lock was lost (its key was deleted)\n--\nexit status 1")
+}
+
 // TestKeptLockLeavesItsCommandAlone: neither a lost connection nor a compaction is a lost lock, and a command may leave
 // a process behind.
 func TestKeptLockLeavesItsCommandAlone(t *testing.T) {

@@ -113,6 +113,16 @@ async fn hold(
     tokio::select! {
         () = signals.wait() => {}
         _ = session.lost() => return Err(Failure::new(exit::ERROR, "session expired")),
+        () = deleted(&ctl.client, &guard) => {
+            // The key also goes with its lease, for which etcdctl has its own message.
+            let client = ctl.client.with_timeout(ctl.limit());
+            let lease = client.lease_time_to_live(session.lease()).await;
+            let why = match lease {
+                Ok(lease) if lease.ttl < 0 => "session expired",
+                _ => "the lock was lost (its key was deleted)",
+            };
+            return Err(Failure::new(exit::ERROR, why));
+        }
     }
     release(ctl, session, guard).await
 }
