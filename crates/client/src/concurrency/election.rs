@@ -200,6 +200,9 @@ impl Leadership {
     }
 
     /// A comparison that is true while this leadership lasts.
+    ///
+    /// As in etcd, a transaction without any operation is answered without a quorum, so its result can
+    /// be stale. To check only this comparison, add a `get` to the transaction.
     pub fn is_leader(&self) -> Comparison {
         Compare::create_revision(&self.key).equal(self.created)
     }

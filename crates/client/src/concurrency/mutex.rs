@@ -169,6 +169,9 @@ impl Guard {
     }
 
     /// A comparison that is true while this lock is held.
+    ///
+    /// As in etcd, a transaction without any operation is answered without a quorum, so its result can
+    /// be stale. To check only this comparison, add a `get` to the transaction.
     pub fn is_owner(&self) -> Comparison {
         Compare::create_revision(&self.key).equal(self.created)
     }
