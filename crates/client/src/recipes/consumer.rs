@@ -25,6 +25,9 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 /// The number of attempts to put an item back, and the pause between them.
 const PUT_BACK_ATTEMPTS: u32 = 30;
 const PUT_BACK_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The number of failed attempts that may have happened, after which a put-back ends. A duplicate is
+/// better than a lost item, but each such attempt can add a copy.
+const UNCERTAIN_ATTEMPTS: u32 = 3;
 
 /// How a kind of queue stores its items. Each key consists of a *group*, a slash and a number.
 #[derive(Clone, Copy)]
@@ -160,11 +163,14 @@ async fn put_back(client: &Client, layout: Layout, key: &[u8], held: &HeldItem) 
         *held = None;
         Ok::<(), Error>(())
     };
+    let mut uncertain = 0;
     for _ in 1..PUT_BACK_ATTEMPTS {
         match attempt().await {
             // The write has gone to another cluster.
             Err(Error::ClusterMismatch { .. }) => {}
-            // Each repetition of a write that may have happened could add another copy of the item.
+            Err(error) if error.may_have_happened() && uncertain + 1 < UNCERTAIN_ATTEMPTS => {
+                uncertain += 1;
+            }
             Err(error) if !error.may_have_happened() && error != Error::Closed => {}
             done => return done,
         }

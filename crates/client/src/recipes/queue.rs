@@ -61,8 +61,9 @@ impl Queue {
     /// item. After 1 s, or when the handle is dropped, the item goes back to the end of the queue in the
     /// background. Call [`Queue::close`] before you close the client or end the program.
     ///
-    /// If the item cannot go back, the handle keeps it for the next call. If the failed write was
-    /// applied all the same, the item is delivered twice.
+    /// If the item cannot go back, the handle keeps it for the next call. A write that fails, for
+    /// example because its member dies, is repeated. If it was applied all the same, the item is
+    /// delivered more than once.
     pub async fn dequeue(&self) -> Result<Bytes> {
         self.consumer.take().await
     }

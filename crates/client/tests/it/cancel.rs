@@ -196,11 +196,12 @@ fn a_job_that_cannot_go_back_is_kept_for_the_next_call() {
 fn close_tries_again_to_put_a_job_back() {
     for is_repaired in [false, true] {
         run(async {
-            let member = Refusing::start(EtcdError::NoSpace).await;
+            let member = Refusing::start(EtcdError::Timeout).await;
             let queue = member.queue_after_refusal().await;
+            until("the write is repeated", || async { member.writes.load(SeqCst) == 3 }).await;
             member.is_repaired.store(is_repaired, SeqCst);
             assert_eq!(queue.close().await.is_ok(), is_repaired);
-            assert_eq!(member.writes.load(SeqCst), 2);
+            assert_eq!(member.writes.load(SeqCst), if is_repaired { 4 } else { 6 });
         });
     }
 }
