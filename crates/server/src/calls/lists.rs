@@ -37,18 +37,19 @@ pub fn has_few_items(txn: &[u8]) -> bool {
 }
 
 fn check_urls(mut message: &[u8], field: u64) -> Result<Option<u64>, Status> {
-    let fields = std::iter::from_fn(|| next_field(&mut message));
+    let fields = std::iter::from_fn(|| next_field(&mut message).ok().flatten());
     let urls = fields.filter(|(number, _)| *number == field).count();
     if urls > ITEMS_MAX { Err(Error::MemberBadUrls.into()) } else { Ok(None) }
 }
 
 fn check_txn(message: &[u8], max_ops: usize) -> Result<Option<u64>, Status> {
-    let Count { items, txns, ops } = count(message)?;
+    let Count { items, txns, ops, is_malformed } = count(message)?;
     if items <= ITEMS_MAX {
         return Ok(None);
     }
     if ops > max_ops {
-        return Err(Error::TooManyOps.into());
+        // etcd decodes the request first, and so reports malformed bytes first.
+        return Err(if is_malformed { Broken::Format.into() } else { Error::TooManyOps.into() });
     }
     Ok(Some((items * ITEM_BYTES + txns * TXN_BYTES) as u64))
 }
@@ -63,6 +64,8 @@ struct Count {
     /// The number that `--max-txn-ops` limits: the length of the longest list, plus the highest
     /// such number of a nested transaction.
     ops: usize,
+    /// Whether the transaction or one of its operations has malformed bytes.
+    is_malformed: bool,
 }
 
 /// A `TxnRequest` or a `RequestOp` whose fields are being counted.
@@ -82,7 +85,9 @@ fn count(txn: &[u8]) -> Result<Count, Broken> {
     let mut count = Count::default();
     let mut levels = vec![enter(txn, true)];
     while let Some(level) = levels.last_mut() {
-        let Some((number, value)) = next_field(&mut level.rest) else {
+        let field = next_field(&mut level.rest);
+        count.is_malformed |= field.is_err();
+        let Ok(Some((number, value))) = field else {
             let ops = level.lists.into_iter().max().unwrap_or(0) + level.nested_ops;
             levels.pop();
             let outer = levels.last_mut().map_or(&mut count.ops, |outer| &mut outer.nested_ops);
@@ -113,23 +118,26 @@ fn count(txn: &[u8]) -> Result<Count, Broken> {
 }
 
 /// Takes the next length-delimited field, and returns its number and content. Returns `None` at the
-/// end, and at malformed bytes. The fields of a protobuf group count as those of its message.
-fn next_field<'a>(rest: &mut &'a [u8]) -> Option<(u64, &'a [u8])> {
-    loop {
-        let key = decode_varint(rest).ok()?;
+/// end. The fields of a protobuf group count as those of its message.
+fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<(u64, &'a [u8])>, Broken> {
+    let varint = |rest: &mut &[u8]| decode_varint(rest).map_err(|_| Broken::Format);
+    while !rest.is_empty() {
+        let key = varint(rest)?;
         let len = match key & 7 {
-            0 => decode_varint(rest).map(|_| 0).ok()?,
+            0 => varint(rest).map(|_| 0)?,
             1 => 8,
-            2 => decode_varint(rest).ok()?,
+            2 => varint(rest)?,
             3 | 4 => 0,
             5 => 4,
-            _ => return None,
+            _ => return Err(Broken::Format),
         };
-        let value = rest.split_off(..usize::try_from(len).ok()?)?;
+        let value = usize::try_from(len).ok().and_then(|len| rest.split_off(..len));
+        let value = value.ok_or(Broken::Format)?;
         if key & 7 == 2 {
-            return Some((key >> 3, value));
+            return Ok(Some((key >> 3, value)));
         }
     }
+    Ok(None)
 }
 
 #[cfg(test)]
@@ -159,9 +167,12 @@ mod tests {
         let deep = nested(txn(0, gets(2), nested(txn(7, gets(1), gets(3)))));
         let wide = nested(txn(1, gets(5), gets(6)));
         for (request, want) in [
-            (txn(0, gets(0), gets(0)), Count { items: 0, txns: 0, ops: 0 }),
-            (txn(3, gets(2), gets(4)), Count { items: 9, txns: 0, ops: 4 }),
-            (txn(1, [deep, wide.clone()].concat(), wide), Count { items: 42, txns: 4, ops: 11 }),
+            (txn(0, gets(0), gets(0)), Count::default()),
+            (txn(3, gets(2), gets(4)), Count { items: 9, ops: 4, ..Count::default() }),
+            (
+                txn(1, [deep, wide.clone()].concat(), wide),
+                Count { items: 42, txns: 4, ops: 11, is_malformed: false },
+            ),
         ] {
             let passes = |max_ops| etch_state::txn::check_txn(&request, max_ops).is_ok();
             assert!(passes(want.ops) && (want.ops == 0 || !passes(want.ops - 1)));
@@ -177,7 +188,8 @@ mod tests {
         let numbers = b"\x10\x81\x01\x4dabcd\x49abcdefgh";
         for before in [&groups[..], malformed_in_group, numbers] {
             let message = [before, &operations, b"\xff"].concat();
-            assert_eq!(check(Method::Txn, &message, 128), Err(Error::TooManyOps.into()));
+            assert_eq!(check(Method::Txn, &message, 128), Err(Broken::Format.into()));
+            assert_eq!(count(&message).map(|count| count.ops >= 5_000), Ok(true));
         }
     }
 }
