@@ -251,6 +251,14 @@ func TestNoEmptyClusterBesideTheData(t *testing.T) {
 	restoreTo(t, backupWith(t, "etch", "1"), filepath.Join(restored.Dir, "default.etcd"), "--wal-dir="+filepath.Join(t.TempDir(), "wal"))
 	endsWith(t, restored, "has the data of this member")
 
+	// Debian's package leaves an unused directory with the default peer URL.
+	fresh, leftover := newMember(t, "etch", "fresh"), newServer(t, "etcd")
+	leftover.Dir = filepath.Join(fresh.Dir, "default")
+	leftover.Args = []string{"--initial-advertise-peer-urls=http://localhost:2380", "--initial-cluster=default=http://localhost:2380"}
+	leftover.Start(t)
+	leftover.Stop(t, syscall.SIGTERM)
+	fresh.Start(t)
+
 	// A member with --auto-join waits for `cluster init`, which is refused.
 	c := newCluster(t, []string{"etch"})
 	c.start(t)

@@ -26,22 +26,34 @@ pub fn data_nearby(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
 impl Recovery {
     /// Fails if a directory directly above or below the data directory has the data of this member.
     ///
-    /// Nested instances have different peer URLs, so the data must have one of `peer_urls`, with any scheme. The default
-    /// URL on either side matches any URL. A directory that is unreadable or in use does not count.
+    /// Nested instances have different peer URLs, so the data must have one of `peer_urls`, with any scheme. If this member
+    /// has the default URL, any data counts. Data with the default URL counts if it was ever used. A directory that is
+    /// unreadable or locked does not count.
     pub fn check_no_data_nearby(
         &self,
         disk: &dyn Disk,
         peer_urls: &[String],
     ) -> Result<(), RecoverError> {
-        let is_same = |a: &str, b: &str| a == b || a == DEFAULT_ADDRESS || b == DEFAULT_ADDRESS;
         let is_ours = |dir: &PathBuf| {
-            let theirs = Self::new(dir.join("member/wal"), dir.join("member/snap")).own_urls(disk);
-            theirs.iter().any(|url| peer_urls.iter().any(|own| is_same(address(own), address(url))))
+            let other = Self::new(dir.join("member/wal"), dir.join("member/snap"));
+            // Debian's etcd starts once when it is installed, and leaves an unused directory.
+            let is_used = || {
+                other.inspect_database(disk).is_ok_and(|stored| stored.revision > 1)
+                    || other.root_hash(disk).is_ok_and(|hash| hash.is_some())
+            };
+            let is_own = |url: &str| {
+                peer_urls
+                    .iter()
+                    .map(|own| address(own))
+                    .any(|own| own == url || own == DEFAULT_ADDRESS)
+                    || (url == DEFAULT_ADDRESS && is_used())
+            };
+            other.own_urls(disk).iter().any(|url| is_own(address(url)))
         };
         let dir = parent(self.member_dir());
         let Some(found) = data_nearby(disk, dir).into_iter().find(is_ours) else { return Ok(()) };
         Err(RecoverError::Refused(format!(
-            "{dir} has no data, but {found} has the data of this member. Set --data-dir (ETCD_DATA_DIR) to {found}. \
+            "{dir} has no data, but {found} probably has the data of this member. Set --data-dir (ETCD_DATA_DIR) to {found}. \
              To create an empty cluster instead, first move that data to another place",
             dir = dir.display(),
             found = found.display(),
