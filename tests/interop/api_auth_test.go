@@ -169,7 +169,7 @@ func TestSignedTokens(t *testing.T) {
 				"of etcd": tokens[p.A], "of etch": tokens[p.B], "of a third": good,
 				"ended": claims(jwt.MapClaims{"exp": 5}), "without an end": claims(jwt.MapClaims{"exp": nil}),
 				"not yet": claims(jwt.MapClaims{"nbf": time.Now().Add(time.Hour).Unix()}), "begun": claims(jwt.MapClaims{"nbf": 5}),
-				"old revision": claims(jwt.MapClaims{"revision": 3}), "later revision": claims(jwt.MapClaims{"revision": 99}),
+				"old revision": claims(jwt.MapClaims{"revision": 7}), "later revision": claims(jwt.MapClaims{"revision": 99}),
 				"no revision": claims(jwt.MapClaims{"revision": nil}), "revision as text": claims(jwt.MapClaims{"revision": "8"}),
 				"no user": claims(jwt.MapClaims{"username": nil}), "unknown user": claims(jwt.MapClaims{"username": "eve"}),
 				"end as text": claims(jwt.MapClaims{"exp": "soon"}), "null as the end": claims(jwt.MapClaims{"exp": json.RawMessage("null")}),
