@@ -286,8 +286,7 @@ fn note_deprecated(config: &Config, notes: &mut Vec<Note>) {
              The default value is enforced, ignoring user input.",
         ),
     ] {
-        let has_effect = flag == "v2-deprecation" && config.may_drop_v2_content;
-        if config.given.contains(flag) && !has_effect {
+        if config.given.contains(flag) {
             notes.push(Note::new(Level::Warn, text, Vec::new()));
         }
     }
