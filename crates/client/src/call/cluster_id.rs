@@ -168,8 +168,7 @@ impl ClusterId {
     pub(super) fn is_elsewhere(&self, address: &str, voters: &Voters) -> bool {
         let state = self.state.borrow();
         let mut others = voters.addresses.iter().filter(|other| *other != address);
-        !self.is_fixed
-            && others.any(|other| state.answered.contains(other))
+        others.any(|other| state.answered.contains(other))
             && !voters.most(|voter| state.foreign.contains(voter))
     }
 
