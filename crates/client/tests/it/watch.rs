@@ -336,14 +336,16 @@ fn dropping_the_watches_ends_stream_and_task_and_closing_says_so() {
         until("the first client's tasks are gone", || async { tasks() == 0 }).await;
         let client = server.client().await;
         client.get("a").await.expect("get");
+        // The task of the call above may not have ended yet, so this count can be too high.
         let quiet = tasks();
         let mut watches = Vec::new();
         for _ in 0..10 {
             watches.push(client.watch("d").await.expect("watch"));
         }
-        assert!(tasks() > quiet);
+        let watching = tasks();
         drop(watches);
-        until("the stream's tasks are gone", || async { tasks() <= quiet }).await;
+        until("the stream's tasks are gone", || async { tasks() <= quiet && tasks() < watching })
+            .await;
         let mut watch = client.watch("d").await.expect("watch again");
         client.close();
         assert_eq!(watch.next().await, Some(Err(Error::Closed)));
