@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etch_http_client::{BoxError, BoxFuture, CallError, CallLimits, Client, Dialer};
+use etch_net::http_client::{BoxError, BoxFuture, CallError, CallLimits, Client, Dialer};
 use etch_net::{Address, Route, Stream};
 use http::{Method, Uri};
 use http_body_util::BodyExt as _;

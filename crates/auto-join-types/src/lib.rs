@@ -1,5 +1,5 @@
 //! The run modes and the list of members, which `etch-config` reads from the flags and
-//! `etch-auto-join` acts on. They have a crate of their own so that the configuration does not
+//! `etch-cluster` acts on. They have a crate of their own so that the configuration does not
 //! depend on the store.
 //!
 //! These types are part of the status page, which members of different releases read from each

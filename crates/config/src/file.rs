@@ -3,10 +3,10 @@
 
 use std::fs;
 
+use crate::yaml::{self, Invalid, Node, Value, scalar};
 use anyhow::anyhow;
 use etch_gotext::os_error_text;
 use etch_os::logging::Level;
-use etch_yaml::{self as yaml, Invalid, Node, Value, scalar};
 use serde_json::json;
 
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};

@@ -3,8 +3,8 @@
 
 use std::rc::Rc;
 
+use crate::yaml::{Key, Node, Value, scalar};
 use Target::{Field, Flag, Nothing};
-use etch_yaml::{Key, Node, Value, scalar};
 
 use crate::table::Kind;
 

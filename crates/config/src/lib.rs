@@ -33,6 +33,7 @@ pub mod tls;
 mod unapplied;
 mod unread;
 mod validate;
+pub mod yaml;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -4,9 +4,9 @@
 use std::collections::HashSet;
 use std::fs;
 
+use crate::yaml::{self, Invalid, Key, Node, Value, scalar};
 use anyhow::anyhow;
 use etch_gotext::os_error_text;
-use etch_yaml::{self as yaml, Invalid, Key, Node, Value, scalar};
 
 use crate::Network;
 

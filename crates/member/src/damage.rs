@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use etch_auto_join::{List, Survey, substitute};
+use etch_cluster::{List, Survey, substitute};
 use etch_config::Config;
 use etch_disk::backend::Damage;
 use etch_os::{log_error, log_info, log_warn};

@@ -12,7 +12,7 @@ use etch_api::Error;
 use etch_api::internal::RequestKind;
 use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
-use etch_auto_join::Integrity;
+use etch_cluster::Integrity;
 use etch_config::Mode;
 use etch_disk::backend::{Backend, Bolt, DatabaseReader};
 use etch_os::logging::Logger;

@@ -1,7 +1,8 @@
 //! How every part of etch reaches a host: the syntax of addresses ([`Url`], [`Address`],
 //! [`InitialCluster`]), name resolution ([`resolve`], [`Resolver`]), and connections ([`connect()`],
 //! [`dial()`]), which for clients can go through `HTTPS_PROXY`. Behaviour and error texts follow Go's
-//! library, so that a network that works with etcd works with etch.
+//! library, so that a network that works with etcd works with etch. [`http_client`] makes HTTP/1.1
+//! requests over such connections.
 //!
 //! The futures of lookups and dials are boxed, so that they are not compiled again in each crate
 //! that awaits them.
@@ -16,6 +17,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod hosts;
+pub mod http_client;
 pub mod keepalive;
 mod name_server;
 mod nss;

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_http_client::Collector;
+use etch_net::http_client::Collector;
 use http_body::Frame;
 
 use crate::{BoxError, PlainBody};

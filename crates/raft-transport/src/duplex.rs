@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_http_client::{Client, Connection, Content, Timeouts, explain};
 use etch_net::Address;
+use etch_net::http_client::{Client, Connection, Content, Timeouts, explain};
 use http::Request;
 use http_body::{Body, Frame};
 use hyper::body::Incoming;

@@ -1,7 +1,7 @@
 //! The headers that identify a member, their checks, and error responses.
 
 use bytes::Bytes;
-use etch_http_client::Content;
+use etch_net::http_client::Content;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
 use http::{Response, StatusCode};
 

@@ -33,7 +33,7 @@ mod stats;
 mod stream;
 mod transport;
 
-pub use etch_http_client::{
+pub use etch_net::http_client::{
     BoxError, BoxFuture, CallError, CallLimits, Client, Deadline, Dialer, Exclusive, Plain,
 };
 pub use etch_net::{Address, Stream};

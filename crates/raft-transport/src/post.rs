@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
-use etch_http_client::CallLimits;
 use etch_net::Address;
+use etch_net::http_client::CallLimits;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode, Uri};
 use prost::Message as _;

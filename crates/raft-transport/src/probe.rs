@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{anyhow, bail};
-use etch_http_client::CallLimits;
+use etch_net::http_client::CallLimits;
 use http::{Method, StatusCode};
 
 use crate::date;

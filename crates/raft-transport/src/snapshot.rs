@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etch_api::pb::raftpb::Message;
-use etch_http_client::{Connection, Content, Timeouts, explain};
+use etch_net::http_client::{Connection, Content, Timeouts, explain};
 use http::{Method, StatusCode};
 use http_body::{Body, Frame};
 use prost::Message as _;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use etch_http_client::{Connection, Content, Timeouts, explain};
 use etch_net::Address;
+use etch_net::http_client::{Connection, Content, Timeouts, explain};
 use http::header::HeaderValue;
 use http::{Method, StatusCode};
 use hyper::body::Incoming;

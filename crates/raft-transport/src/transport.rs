@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
-use etch_http_client::{Client, Dialer};
 use etch_net::Address;
+use etch_net::http_client::{Client, Dialer};
 use http::HeaderMap;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;

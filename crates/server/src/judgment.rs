@@ -1,11 +1,11 @@
 //! Cluster health monitoring in a running member: builds `/etch/status`, and polls the status of
-//! all members (a survey) for the health metric and the console. `etch_auto_join::health`
+//! all members (a survey) for the health metric and the console. `etch_cluster::health`
 //! evaluates the results.
 
 use std::time::Duration;
 
-use etch_auto_join::health::Checks;
-use etch_auto_join::{Evidence, Mode, ProbeResult, State, Status, Survey, judge};
+use etch_cluster::health::Checks;
+use etch_cluster::{Evidence, Mode, ProbeResult, State, Status, Survey, judge};
 use etch_config::Config;
 use etch_member::auto_join::{member_status, probe};
 use etch_member::clock::unix_ms;

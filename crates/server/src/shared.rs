@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use etch_api::wire::HeaderTemplate;
-use etch_auto_join::Status;
-use etch_auto_join::health::Vitals;
+use etch_cluster::Status;
+use etch_cluster::health::Vitals;
 use etch_config::{Config, tls};
 use etch_member::Member;
 use etch_member::background::BackgroundPool;

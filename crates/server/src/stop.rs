@@ -4,7 +4,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use etch_auto_join::ProbeResult;
+use etch_cluster::ProbeResult;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::auto_join::probe;

@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use etch_auto_join::health::{Archive, Certificate, Vitals};
+use etch_cluster::health::{Archive, Certificate, Vitals};
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::Op;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use crate::json::{Endpoint, error_line, result_line};
 use bytes::Bytes;
-use etch_json::{Endpoint, error_line, result_line};
 use etch_rpc::{BoxError, Buffered, Handler, LocalStream, PayloadSource, PlainBody, Status};
 use http::request::Parts;
 use http_body::{Body, Frame, SizeHint};

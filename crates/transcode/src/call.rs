@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::json::{Endpoint, Spaces, Values, to_json, to_wire};
 use bytes::Bytes;
-use etch_json::{Endpoint, Spaces, Values, to_json, to_wire};
 use etch_rpc::stop::{StopSignal, waits_in_queue};
 use etch_rpc::{
     CallInfo, Code, CollectedResponse, Handler, LocalStream, PayloadSource, PlainBody, Responder,
@@ -288,7 +288,7 @@ impl<H: Handler> JsonHandler<H> {
                 response
             }
             Err(status) => {
-                let body = etch_json::error_line(status.code as u32, &status.message);
+                let body = crate::json::error_line(status.code as u32, &status.message);
                 json(http_status(status.code), body)
             }
         }
@@ -354,7 +354,7 @@ mod tests {
     use std::future::poll_fn;
     use std::task::Poll;
 
-    use etch_json::Gateway;
+    use crate::json::Gateway;
     use etch_rpc::stop::Stage;
     use etch_rpc::{LocalFuture, MessageStream, Stats, StreamSender};
     use http::Request;

@@ -3,7 +3,7 @@
 //!
 //! Each connection has one [`JsonHandler`], which wraps the [`etch_rpc::Handler`] of a member or a
 //! proxy. Both also use the HTTP/1.1 server [`serve_http1`] and the responses in [`page`]. JSON
-//! conversion and the routes are in `etch_json`. Accepting connections and access control are up to
+//! conversion and the routes are in [`json`]. Accepting connections and access control are up to
 //! the caller, which finds the checks of web pages in [`origin`].
 
 #![forbid(unsafe_code)]
@@ -11,6 +11,7 @@
 mod body;
 mod call;
 mod http1;
+pub mod json;
 pub mod origin;
 pub mod page;
 mod socket;
@@ -20,7 +21,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etch_json::Gateway;
+use crate::json::Gateway;
 use etch_rpc::{CallInfo, Code, Handler, Peer, PlainBody, Status};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::request::Parts;
@@ -77,13 +78,13 @@ fn json(status: StatusCode, body: Vec<u8>) -> Response<PlainBody> {
 }
 
 fn http_status(code: Code) -> StatusCode {
-    let status = etch_json::http_status(code as u32);
+    let status = crate::json::http_status(code as u32);
     StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 /// Builds the HTTP error response for a call that has failed before sending any message.
 fn refused(status: &Status) -> Response<PlainBody> {
-    let body = etch_json::error(status.code as u32, &status.message);
+    let body = crate::json::error(status.code as u32, &status.message);
     let mut response = json(http_status(status.code), body);
     if status.code == Code::Unauthenticated
         && let Ok(why) = HeaderValue::from_str(&status.message)
@@ -139,7 +140,7 @@ impl<H: Handler> JsonHandler<H> {
     /// Answers a request for which [`is_for_gateway`] is true.
     pub async fn respond(&self, head: &mut Parts, body: PlainBody) -> Response<PlainBody> {
         if head.uri.path() == DOCUMENT {
-            let text = etch_json::document(&self.common.gateway, self.common.version);
+            let text = crate::json::document(&self.common.gateway, self.common.version);
             json(StatusCode::OK, text.into_bytes())
         } else if socket::is_asked_for(head) {
             self.socket(head)

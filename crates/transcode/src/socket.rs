@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
+use crate::json::websocket::{self, Message, Reader};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
-use etch_json::websocket::{self, Message, Reader};
 use etch_rpc::{Handler, PlainBody};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,

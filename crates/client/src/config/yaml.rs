@@ -203,7 +203,7 @@ server-name: s
         assert_eq!(config, expected);
     }
 
-    /// The server's reader `etch-yaml` gives both files another meaning, so it cannot replace this one.
+    /// The server's reader `etch_config::yaml` gives both files another meaning, so it cannot replace this one.
     #[test]
     fn binary_values_are_decoded_and_a_merge_overrides_no_key() {
         let config = Config::from_yaml("password: !!binary cA==").expect("a configuration");

@@ -4,12 +4,12 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use etch_auto_join::health::Replica;
-use etch_auto_join::{
-    ArchiveEnd, ArchivedMoment, CopyPosition, MemberStatus, Survey, Unordered, enumerate,
-};
 use etch_cli::columns::visible;
 use etch_cli::{Failure, print_line};
+use etch_cluster::health::Replica;
+use etch_cluster::{
+    ArchiveEnd, ArchivedMoment, CopyPosition, MemberStatus, Survey, Unordered, enumerate,
+};
 use etch_gotext as go;
 use futures_util::future::join_all;
 

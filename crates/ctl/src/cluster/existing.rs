@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use etch_auto_join::health::{Archive, View, Vitals};
-use etch_auto_join::{Evidence, InitQuery, MemberStatus, Mode, Survey};
 use etch_cli::Failure;
 use etch_client::EtcdError;
+use etch_cluster::health::{Archive, View, Vitals};
+use etch_cluster::{Evidence, InitQuery, MemberStatus, Mode, Survey};
 
 use super::peers::Peers;
 use crate::exit;
@@ -180,8 +180,8 @@ async fn has_auth(peers: &Peers, survey: &Survey) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use etch_auto_join::Status;
-    use etch_auto_join::health::Archive;
+    use etch_cluster::Status;
+    use etch_cluster::health::Archive;
 
     use super::super::fixtures::{CLUSTER, etch, survey, voter};
     use super::*;

@@ -1,7 +1,7 @@
 //! Test fixtures: the peer port answers of a cluster with the members a, b and c.
 
-use etch_auto_join::health::{Checks, RepairTest};
-use etch_auto_join::{Entry, List, MemberStatus, Mode, ProbeResult, Row, State, Status, Survey};
+use etch_cluster::health::{Checks, RepairTest};
+use etch_cluster::{Entry, List, MemberStatus, Mode, ProbeResult, Row, State, Status, Survey};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 pub const CLUSTER: u64 = 0x7c;

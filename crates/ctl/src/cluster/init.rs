@@ -1,5 +1,5 @@
 //! `cluster init`: waits until all listed members are empty, and then asks the first member to
-//! create the cluster. The safety checks are in `etch_auto_join`, and that member repeats them.
+//! create the cluster. The safety checks are in `etch_cluster`, and that member repeats them.
 
 use std::fs::File;
 use std::io;
@@ -13,12 +13,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use etch_auto_join::{
-    CreateError, Entry, InitQuery, Judgment, PASSWORD_HEADER, ProbeResult, Survey, check_may_create,
-};
 use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches, print_line};
+use etch_cluster::{
+    CreateError, Entry, InitQuery, Judgment, PASSWORD_HEADER, ProbeResult, Survey, check_may_create,
+};
 use etch_gotext as go;
 use etch_raft_transport::BoxError;
 use http::{Request, StatusCode};
@@ -356,7 +356,7 @@ impl Body for Upload {
 
 #[cfg(test)]
 mod tests {
-    use etch_auto_join::Roster;
+    use etch_cluster::Roster;
 
     use super::super::fixtures::{CLUSTER, empty, etch, rows, silent, survey, voter};
     use super::*;

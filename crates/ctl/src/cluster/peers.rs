@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use etch_auto_join::{
+use etch_cli::columns::visible;
+use etch_cli::{Failure, Matches};
+use etch_cluster::{
     ARCHIVE_PATH, ArchiveEnd, List, Mode, ProbeResult, ReasonKind, Roster, STATUS_PATH, Status,
     Survey,
 };
-use etch_cli::columns::visible;
-use etch_cli::{Failure, Matches};
 use etch_net::{Route, Target};
 use etch_raft_transport::{Address, BoxError, BoxFuture, CallLimits, Client, Dialer, Stream};
 use etch_tls::AlertDescription::{BadCertificate, CertificateUnknown};

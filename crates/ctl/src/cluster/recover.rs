@@ -3,12 +3,12 @@
 use std::io::{BufRead as _, IsTerminal as _, stdin};
 
 use bytes::Bytes;
-use etch_auto_join::{
+use etch_cli::columns::{left_aligned, visible};
+use etch_cli::{Failure, Matches, print, print_line};
+use etch_cluster::{
     Entry, MemberStatus, Plan, ProbeResult, RECOVER_PATH, ReasonKind, RecoverRequest, Status,
     Survey, enumerate, plan_recovery,
 };
-use etch_cli::columns::{left_aligned, visible};
-use etch_cli::{Failure, Matches, print, print_line};
 use etch_raft_transport::BoxError;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};

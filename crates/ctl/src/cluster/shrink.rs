@@ -2,8 +2,8 @@
 //! them to leave by themselves through a shortened auto-join list.
 
 use anyhow::{anyhow, bail};
-use etch_auto_join::{Row, Survey};
 use etch_cli::{Failure, Matches, print_line};
+use etch_cluster::{Row, Survey};
 
 use super::auth;
 use super::peers::Peers;

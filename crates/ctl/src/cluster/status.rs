@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use etch_auto_join::health::View;
-use etch_auto_join::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, judge};
 use etch_cli::{Failure, Matches};
+use etch_cluster::health::View;
+use etch_cluster::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, judge};
 use futures_util::future::{join, join_all};
 
 use super::peers::Peers;
@@ -182,7 +182,7 @@ fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
 
 #[cfg(test)]
 mod tests {
-    use etch_auto_join::{Integrity, Roster, State, Status};
+    use etch_cluster::{Integrity, Roster, State, Status};
 
     use super::super::fixtures::{CLUSTER, empty, etch, list, rows, silent, survey, url, voter};
     use super::*;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{anyhow, bail};
-use etch_auto_join::{Entry, MemberStatus, ProbeResult, State, Survey};
 use etch_cli::{Failure, print_line};
+use etch_cluster::{Entry, MemberStatus, ProbeResult, State, Survey};
 
 use super::peers::Peers;
 use crate::exit;
@@ -92,7 +92,7 @@ fn check_vote(survey: &Survey, founder: Option<&MemberStatus>, url: &str) -> any
 
 #[cfg(test)]
 mod tests {
-    use etch_auto_join::Status;
+    use etch_cluster::Status;
 
     use super::super::fixtures::{empty, etch, silent, survey, url, voter};
     use super::*;

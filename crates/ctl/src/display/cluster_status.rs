@@ -2,11 +2,11 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use etch_auto_join::health::Replica;
-use etch_auto_join::{Integrity, Judgment};
 use etch_cli::Failure;
 use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
+use etch_cluster::health::Replica;
+use etch_cluster::{Integrity, Judgment};
 use etch_gotext as go;
 use serde::Serialize;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{env, thread};
 
 use anyhow::{Result, anyhow, bail};
-use etch_auto_join::{STATUS_PATH, Status};
+use etch_cluster::{STATUS_PATH, Status};
 
 /// The environment variable that marks the demo's child processes.
 const IS_CHILD: &str = "ETCH_DEMO_CHILD";

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
-use etch_auto_join::{Added, CallError, Roster, Row};
 use etch_client::{Client, Error, Route};
+use etch_cluster::{Added, CallError, Roster, Row};
 use etch_config::{Config, Url};
 use etch_os::logging::Logger;
 use futures_util::StreamExt;

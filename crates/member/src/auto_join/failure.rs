@@ -1,8 +1,8 @@
 //! Error messages for failed membership RPCs. A message names the flag to correct, and does not
 //! change while the cause is the same.
 
-use etch_auto_join::CallError;
 use etch_client::{Error, EtcdError};
+use etch_cluster::CallError;
 use etch_config::AutoJoin;
 use etch_tls::DialFault::{Alert, ClosedAfterHandshake, UnknownIssuer, Untrusted};
 

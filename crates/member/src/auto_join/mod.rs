@@ -7,7 +7,7 @@ mod failure;
 mod probe;
 
 use etch_api::pb::etcdserverpb::AlarmType;
-use etch_auto_join::MemberStatus;
+use etch_cluster::MemberStatus;
 
 pub use self::calls::Calls;
 pub use self::credentials::{CredentialFiles, Credentials};

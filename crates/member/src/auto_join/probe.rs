@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use etch_auto_join::{ProbeResult, Roster, STATUS_PATH};
+use etch_cluster::{ProbeResult, Roster, STATUS_PATH};
 use etch_config::{Config, Mode};
 use etch_raft_transport::{CallLimits, Client};
 use futures_util::future::join_all;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use crc32c::crc32c;
 use etch_api::pb::raftpb;
-use etch_auto_join::health::Replica;
+use etch_cluster::health::Replica;
 use etch_raft_node::replica::{End, Message, Position};
 use etch_raft_transport::codec::{self, MAX_MESSAGE};
 use etch_raft_transport::duplex::{Receiver, Sender};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_auto_join::health::Replica;
+use etch_cluster::health::Replica;
 use etch_raft_node::replica::Message;
 use tokio::sync::mpsc;
 

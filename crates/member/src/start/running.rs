@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Once, mpsc};
 
-use etch_auto_join::Integrity;
+use etch_cluster::Integrity;
 use etch_disk::snap::{self, Snapshotter};
 use etch_os::log_warn;
 use etch_raft_node::comparison::Origin;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use etch_archive::{Archive, Maintainer, Member as _, Operation, Settings, Uploader};
 use etch_archive_store::{Access, Cancel};
-use etch_auto_join::health;
+use etch_cluster::health;
 use etch_config::Config;
 use etch_disk::fs::RealDisk;
 use etch_member::start;

@@ -12,7 +12,7 @@ use etch_api::committed::shown;
 use etch_api::pb::authpb::Permission;
 use etch_api::pb::authpb::permission::Type;
 use etch_api::pb::etcdserverpb::AlarmType;
-use etch_auto_join::health::{Finding, Level, Replica};
+use etch_cluster::health::{Finding, Level, Replica};
 use etch_config::{ETCD_VERSION, release};
 use etch_member::Member;
 use etch_raft_node::requests::Claim;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_auto_join::health::{Replica, View, Vitals};
-use etch_auto_join::{Evidence, Integrity, Judgment, ProbeResult, Row, State, Survey, judge};
+use etch_cluster::health::{Replica, View, Vitals};
+use etch_cluster::{Evidence, Integrity, Judgment, ProbeResult, Row, State, Survey, judge};
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::clock::unix_ms;

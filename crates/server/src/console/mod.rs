@@ -133,9 +133,9 @@ async fn own(
 
 /// An error in the form that the JSON API has.
 fn failed(status: &Status) -> Response<Bytes> {
-    let body = etch_json::error(status.code as u32, &status.message);
+    let body = etch_transcode::json::error(status.code as u32, &status.message);
     let mut response = page("application/json", body);
-    let code = StatusCode::from_u16(etch_json::http_status(status.code as u32));
+    let code = StatusCode::from_u16(etch_transcode::json::http_status(status.code as u32));
     *response.status_mut() = code.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response
 }

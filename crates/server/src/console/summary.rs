@@ -1,8 +1,8 @@
 //! Describes in plain words the state of each member, and what the members that do not work mean
 //! for the cluster.
 
-use etch_auto_join::health::{Finding, Level};
-use etch_auto_join::{ProbeResult, State, Status, enumerate};
+use etch_cluster::health::{Finding, Level};
+use etch_cluster::{ProbeResult, State, Status, enumerate};
 use serde::Serialize;
 
 use super::cluster::Line;

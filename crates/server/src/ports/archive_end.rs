@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use etch_archive::{Archive, Error, Mark, format_time};
 use etch_archive_store::{Access, Cancel};
-use etch_auto_join::{ArchiveEnd, ArchivedMoment};
+use etch_cluster::{ArchiveEnd, ArchivedMoment};
 use etch_member::clock::unix_ms;
 use tokio::sync::oneshot;
 

@@ -12,7 +12,7 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AuthenticateRequest;
-use etch_auto_join::{
+use etch_cluster::{
     ARCHIVE_PATH, CommandError, INIT_PATH, InitQuery, Mode, PASSWORD_HEADER, RECOVER_PATH,
     RecoverRequest, STATUS_PATH, State,
 };

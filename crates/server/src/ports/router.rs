@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etch_api::Method;
 use etch_config::{Config, ETCD_VERSION};
-use etch_json::Gateway;
 use etch_member::Member;
 use etch_rpc::{
     CallInfo, Handler, Limits, LocalFuture, MessageStream, Peer, PlainBody, Responder, Route,
     Stats, Status, StreamSender,
 };
+use etch_transcode::json::Gateway;
 use etch_transcode::{Common, JsonHandler, PREFIX};
 use futures_util::FutureExt as _;
 use http::header::ORIGIN;

@@ -56,7 +56,7 @@ pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: 
         metrics
             .integrity
             .damaged
-            .set((report.borrow().state == etch_auto_join::State::Damaged).into());
+            .set((report.borrow().state == etch_cluster::State::Damaged).into());
     });
     let settings = Settings::new(&join.config);
     let opener = Opener::new(&join.log);
@@ -204,8 +204,10 @@ impl Refuser {
             return self.probe_page(head);
         }
         self.dismissal.set();
-        let mut response =
-            page("application/json", etch_json::error(Code::Unavailable as u32, &self.why()));
+        let mut response = page(
+            "application/json",
+            etch_transcode::json::error(Code::Unavailable as u32, &self.why()),
+        );
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         Some(response)
     }

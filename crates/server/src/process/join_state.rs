@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_auto_join::health::Replica;
-use etch_auto_join::health::{Checks, FailedCopies, RepairTest};
-use etch_auto_join::{
+use etch_cluster::health::Replica;
+use etch_cluster::health::{Checks, FailedCopies, RepairTest};
+use etch_cluster::{
     ArchivedMoment, CommandError, List, Mode, ReasonKind, Report, RestoredCopy, State, Status,
 };
 use etch_config::Config;

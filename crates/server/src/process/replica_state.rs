@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_auto_join::health::Replica;
+use etch_cluster::health::Replica;
 use etch_config::Config;
 use etch_config::urls::Url;
 use etch_member::peers::frames::{SEARCHER, SEARCHER_POSITION, Welcome};

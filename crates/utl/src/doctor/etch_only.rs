@@ -2,7 +2,7 @@
 //! and settings that etcd needs once etch's own flags are gone.
 
 use etch_config::in_etcd::{self, KeyType, Successor};
-use etch_yaml::scalar;
+use etch_config::yaml::scalar;
 
 use super::finding::Severity::{Error, Warning};
 use super::finding::{Finding, Severity, Target};

@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use anyhow::anyhow;
 use etch_cli::Failure;
+use etch_config::yaml::{Key, Node, Value, scalar};
 use etch_gotext as go;
-use etch_yaml::{Key, Node, Value, scalar};
 
 use super::unit::{DropIn, Unit, drop_ins};
 use crate::failed;
@@ -112,9 +112,9 @@ impl Settings {
 
     /// Parses the contents of a file, which has `drop_ins` if it is a unit.
     pub fn parse_with(bytes: &[u8], drop_ins: &[DropIn]) -> anyhow::Result<Self> {
-        let place = |e: etch_yaml::Invalid| anyhow!(":{}: {}", e.line, e.why);
-        let text = etch_yaml::decode(bytes).map_err(place)?;
-        let root = etch_yaml::parse(&text).map_err(place);
+        let place = |e: etch_config::yaml::Invalid| anyhow!(":{}: {}", e.line, e.why);
+        let text = etch_config::yaml::decode(bytes).map_err(place)?;
+        let root = etch_config::yaml::parse(&text).map_err(place);
         if let Ok(Value::Keys(keys)) = root.as_ref().map(|root| &root.value)
             && !keys.iter().any(|(key, _)| OTHERS.contains(&key.text.as_str()))
         {

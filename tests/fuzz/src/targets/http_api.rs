@@ -22,7 +22,7 @@ pub const TARGET: Target =
     Target { name: "http_api", run: |input| drop(exchange(input)), seeds, memory: 64 << 20 };
 
 static COMMON: LazyLock<Arc<Common>> = LazyLock::new(|| {
-    let gateway = etch_json::Gateway::new();
+    let gateway = etch_transcode::json::Gateway::new();
     Arc::new(Common { gateway, version: "0", max_message: 1 << 20 })
 });
 

@@ -1,8 +1,8 @@
 //! JSON on the client port: streams of values, the messages that they encode, and WebSocket frames.
 //! A decoded message must survive a round trip through JSON.
 
-use etch_json::websocket::{self, Reader};
-use etch_json::{Gateway, Spaces, Values, to_json, to_wire};
+use etch_transcode::json::websocket::{self, Reader};
+use etch_transcode::json::{Gateway, Spaces, Values, to_json, to_wire};
 
 use crate::Target;
 

@@ -1,6 +1,6 @@
 //! The status pages of members, the decisions that are based on them, and the query of `cluster init`.
 
-use etch_auto_join::{Evidence, InitQuery, ProbeResult, Status, Survey};
+use etch_cluster::{Evidence, InitQuery, ProbeResult, Status, Survey};
 
 use crate::Target;
 
@@ -22,8 +22,8 @@ fn run(input: &[u8]) {
         )
     });
     let survey = Survey { answers: answers.collect(), list };
-    let _ = etch_auto_join::judge(&survey, &Evidence { now_ms: 1000, ..Evidence::default() });
-    let _ = (etch_auto_join::check_may_create(&survey), etch_auto_join::plan_recovery(&survey));
+    let _ = etch_cluster::judge(&survey, &Evidence { now_ms: 1000, ..Evidence::default() });
+    let _ = (etch_cluster::check_may_create(&survey), etch_cluster::plan_recovery(&survey));
 }
 
 /// The page of member `id`. All its counters, sizes and times are `number`.

@@ -122,7 +122,7 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     // These need the worlds with `--auto-join`.
     (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
     (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),
-    (Mutant::RecoversFromLaggard, "etch-auto-join", "recovery_prefers_the_newer_term"),
+    (Mutant::RecoversFromLaggard, "etch-cluster", "recovery_prefers_the_newer_term"),
     (Mutant::RaiseIgnoresEarlierRestores, "etch-sim", "watches_survive_repeated"),
     (Mutant::SilentVoterRemoved, "etch-sim", "auto_join_keeps"),
     (Mutant::ForeignDirectoryUsed, "etch-sim", "auto_join_keeps"),
@@ -134,8 +134,8 @@ const BY_TESTS: &[(Mutant, &str, &str)] = &[
     (Mutant::DamageNotRepaired, "etch-sim", "auto_join_keeps"),
     (Mutant::UnreadableEntrySkipped, "etch-state", "damage"),
     (Mutant::MissingRowIgnored, "etch-state", "damage"),
-    (Mutant::LastCopyGivenUp, "etch-auto-join", "damage"),
-    (Mutant::RecoversFromDamaged, "etch-auto-join", "damage"),
+    (Mutant::LastCopyGivenUp, "etch-cluster", "damage"),
+    (Mutant::RecoversFromDamaged, "etch-cluster", "damage"),
     // These need the worlds with an archive.
     (Mutant::UncommittedEntryArchived, "etch-disk", "until_its_own_record_is_written"),
     (Mutant::TimelineByClusterId, "etch-sim", "the_archive_keeps"),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etch_auto_join::{STATUS_PATH, Status};
+use etch_cluster::{STATUS_PATH, Status};
 use etch_raft_node::comparison::{self, Search};
 use etch_raft_transport::CallLimits;
 use etch_state::digest::{self, Digest, RowName};

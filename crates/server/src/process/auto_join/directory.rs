@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etch_auto_join::{Row, Stored};
+use etch_cluster::{Row, Stored};
 use etch_config::Config;
 use etch_disk::backend::open_read_only;
 use etch_disk::fs::{Disk, RealDisk};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use etch_archive::{Archive, Error, Moment, Step, Workspace, format_time};
 use etch_archive_store::{Access, Cancel};
-use etch_auto_join::{ArchiveEnd, ArchivedMoment, CommandError, ReasonKind, Report};
+use etch_cluster::{ArchiveEnd, ArchivedMoment, CommandError, ReasonKind, Report};
 use etch_disk::fs::{Disk as _, RealDisk};
 use etch_gotext as go;
 use etch_member::clock::unix_ms;

@@ -1,4 +1,4 @@
-//! Implements [`Machine`], through which the auto-join logic of `etch_auto_join` controls the
+//! Implements [`Machine`], through which the auto-join logic of `etch_cluster` controls the
 //! server.
 
 use std::cell::RefCell;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_auto_join::{
+use etch_cluster::{
     Added, CallError, Command, CommandError, CopyPosition, Ended, List, Machine, MemberStatus,
     Mode, ProbeResult, Report, RestoredCopy, Roster, Row, Settings, Start, State, Stored,
 };
@@ -89,7 +89,7 @@ impl Role for Process {
             std::future::pending().await
         };
         tokio::select! {
-            why = etch_auto_join::run(self) => why.to_string(),
+            why = etch_cluster::run(self) => why.to_string(),
             why = beside => why,
         }
     }

@@ -1,4 +1,4 @@
-//! A server with `--auto-join` or `--observer`: it carries out the decisions of `etch_auto_join`.
+//! A server with `--auto-join` or `--observer`: it carries out the decisions of `etch_cluster`.
 
 mod directory;
 #[cfg(feature = "archive")]

@@ -1,7 +1,7 @@
 //! Keeps a restore at other addresses, such as a practice restore, from becoming the latest backup
 //! in the archive.
 
-use etch_auto_join::CommandError;
+use etch_cluster::CommandError;
 use etch_disk::backend::open_read_only;
 use etch_disk::fs::RealDisk;
 use etch_state::members::{Member, Members};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use etch_auto_join::{CallError, ProbeResult, Row};
+use etch_cluster::{CallError, ProbeResult, Row};
 use etch_member::Member;
 use etch_member::auto_join::{Calls, CredentialFiles, probe};
 use etch_os::{log_info, log_warn};

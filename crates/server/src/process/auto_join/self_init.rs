@@ -1,10 +1,10 @@
 //! `--auto-join-init`: runs `cluster init` automatically if this process is first in the member
-//! list and finds no existing cluster. `etch_auto_join` checks that all listed members are empty.
+//! list and finds no existing cluster. `etch_cluster` checks that all listed members are empty.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use etch_auto_join::{CommandError, InitQuery, State};
+use etch_cluster::{CommandError, InitQuery, State};
 use etch_os::log_warn;
 
 use crate::process::join_state::{Init, InitialData, JoinState, Request};

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use etch_auto_join::State;
+use etch_cluster::State;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::peers::frames::{self, Frame};

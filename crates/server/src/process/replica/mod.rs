@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etch_auto_join::{Report, State};
+use etch_cluster::{Report, State};
 use etch_member::Member;
 use etch_member::lifecycle::Fatal;
 use etch_os::logging::Logger;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::PutRequest;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_auto_join::{Added, CallError, Mode, ProbeResult, Roster, Status};
+use etch_cluster::{Added, CallError, Mode, ProbeResult, Roster, Status};
 use etch_state::Reply;
 use etch_state::members::Admission;
 

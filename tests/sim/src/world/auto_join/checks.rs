@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_auto_join::health::Evidence;
-use etch_auto_join::{ProbeResult, Row, Survey, judge};
+use etch_cluster::health::Evidence;
+use etch_cluster::{ProbeResult, Row, Survey, judge};
 use etch_raft_node::Recovered;
 
 use super::{Health, NAMES, OBSERVER, World};

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use etch_auto_join::{List, Survey, substitute};
+use etch_cluster::{List, Survey, substitute};
 use etch_disk::backend::{Scrub, open_read_only};
 use etch_disk::fs::{Disk as _, Open};
 use etch_raft_node::Initiator;

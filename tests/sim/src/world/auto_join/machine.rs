@@ -4,7 +4,7 @@
 use anyhow::anyhow;
 use etch_api::Error;
 use etch_api::pb::raftpb::ConfChangeType;
-use etch_auto_join::{
+use etch_cluster::{
     Added, CallError, Command, CommandError, Ended, List, Machine, MemberStatus, ProbeResult,
     Report, Roster, Row, Settings, Start, Stored,
 };
@@ -292,7 +292,7 @@ impl World {
         };
         let task = self.spawn(async move |sim| {
             let machine = Simulated { sim, host, settings };
-            let why = etch_auto_join::run(&machine).await;
+            let why = etch_cluster::run(&machine).await;
             machine.sim.world().violation(format!("the process of {} ends: {why}", NAMES[host]));
         });
         let instance = self.rng.number();

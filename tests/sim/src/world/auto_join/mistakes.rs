@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use etch_auto_join::Row;
+use etch_cluster::Row;
 use etch_disk::fs::Disk;
 use etch_disk::fs::mem::{Crash, MemDisk};
 

@@ -1,5 +1,5 @@
 //! Simulates clusters with `--auto-join`. Each simulated member is then a machine, on which an
-//! agent (`etch_auto_join::run`) starts, stops and replaces the member.
+//! agent (`etch_cluster::run`) starts, stops and replaces the member.
 
 mod archive;
 mod calls;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use etch_api::pb::raftpb::Message;
-use etch_auto_join::{
+use etch_cluster::{
     Command, CommandError, Ended, Entry, Integrity, List, MemberStatus, Report, Row,
 };
 use etch_disk::fs::Disk;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use etch_auto_join::{Command, PlanError, State, Survey, plan_recovery};
+use etch_cluster::{Command, PlanError, State, Survey, plan_recovery};
 
 use super::tasks::Sim;
 use super::{Health, NAMES, OBSERVER, OPERATOR, REQUEST_TIMEOUT_MS, World, host_at, mistakes};

@@ -2,8 +2,6 @@
 //! library, the last of duplicate keys wins, and only the first document is read. The module
 //! `scalar` parses numbers and booleans.
 
-#![forbid(unsafe_code)]
-
 pub mod scalar;
 
 use std::collections::HashMap;

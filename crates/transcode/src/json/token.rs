@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use crate::number;
+use crate::json::number;
 
 /// Why a JSON value is not a message of the expected type. The messages are those of Go's
 /// `protojson`, which follows `proto:` with a space or a no-break space, chosen pseudo-randomly for
@@ -288,7 +288,7 @@ impl<'a> Tokens<'a> {
                     }
                 }
                 c if c < b' ' => {
-                    let shown = crate::text::quoted_byte(c);
+                    let shown = crate::json::text::quoted_byte(c);
                     return Err(
                         self.syntax(self.at, format!("invalid character {shown} in string"))
                     );

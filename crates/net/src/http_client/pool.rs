@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::connection::Connection;
-use crate::lock;
+use crate::http_client::connection::Connection;
+use crate::http_client::lock;
 
 /// How long an idle connection is kept: just under the 5 s after which etcd closes it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(4500);

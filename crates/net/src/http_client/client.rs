@@ -9,19 +9,19 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::{Address, race};
 use bytes::Bytes;
-use etch_net::{Address, race};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{Request, Response, StatusCode};
 use http_body::Body;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
-use crate::body::Content;
-use crate::connection::{Connection, Timeouts, explain};
-use crate::dial::{BoxFuture, Dialer};
-use crate::pool::{Pool, Pooled};
-use crate::{BoxError, lock};
+use crate::http_client::body::Content;
+use crate::http_client::connection::{Connection, Timeouts, explain};
+use crate::http_client::dial::{BoxFuture, Dialer};
+use crate::http_client::pool::{Pool, Pooled};
+use crate::http_client::{BoxError, lock};
 
 /// A request is also sent to the next URL after its timeout, divided by this number.
 const RESEND_DIVISOR: u32 = 4;

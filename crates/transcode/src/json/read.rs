@@ -7,9 +7,9 @@ use base64::engine::GeneralPurpose;
 use base64::engine::general_purpose::GeneralPurposeConfig;
 use prost::encoding::encode_varint;
 
-use crate::number;
-use crate::schema::{Field, Kind, MessageType, Schema};
-use crate::token::{Kind as Tok, ReadError, Token, Tokens};
+use crate::json::number;
+use crate::json::schema::{Field, Kind, MessageType, Schema};
+use crate::json::token::{Kind as Tok, ReadError, Token, Tokens};
 
 /// The maximum nesting depth of messages. Go's library allows 10,000 levels, but this reader
 /// recurses and must not overflow the stack.

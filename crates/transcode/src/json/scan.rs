@@ -4,7 +4,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::text::quoted_byte;
+use crate::json::text::quoted_byte;
 
 /// The maximum nesting depth, the same as in Go's JSON decoder.
 const MAX_DEPTH: usize = 10_000;

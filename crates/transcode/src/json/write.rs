@@ -5,8 +5,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-use crate::schema::{Field, Kind, Schema};
-use crate::text::quote;
+use crate::json::schema::{Field, Kind, Schema};
+use crate::json::text::quote;
 
 /// Why a protobuf message cannot be converted to JSON.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
 
-use crate::BoxError;
+use crate::http_client::BoxError;
 
 /// The body of an outgoing HTTP request or response.
 pub enum Content {

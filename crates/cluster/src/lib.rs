@@ -1,5 +1,6 @@
-//! Automatic membership (`--auto-join`, `--observer`): members create, join and leave their
-//! cluster, and repair themselves.
+//! The [`Status`] of a process in any mode, the [`health`] of its cluster, and automatic membership
+//! (`--auto-join`, `--observer`), with which members create, join and leave their cluster, and
+//! repair themselves.
 //!
 //! [`run`] is the main loop of one process. It is written against the trait [`Machine`], which the
 //! server and the simulator implement. `etchctl cluster` reads the same [`Status`] and makes the

@@ -3,8 +3,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::routes::{Endpoint, Gateway};
-use crate::schema::{Field, Kind, Schema};
+use crate::json::routes::{Endpoint, Gateway};
+use crate::json::schema::{Field, Kind, Schema};
 
 /// Returns the gateway's OpenAPI document as JSON.
 pub fn document(gateway: &Gateway, version: &str) -> String {

@@ -5,7 +5,7 @@ use std::io;
 use std::pin::Pin;
 use std::time::Duration;
 
-use etch_net::{Address, Route, Stream};
+use crate::{Address, Route, Stream};
 
 /// A boxed future that is `Send`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -20,7 +20,7 @@ pub trait Dialer: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
 
-    /// How many connections a [`Client`](crate::Client) may have to one URL. Further requests wait
+    /// How many connections a [`Client`](crate::http_client::Client) may have to one URL. Further requests wait
     /// for a free connection.
     fn max_connections(&self) -> usize {
         256
@@ -42,7 +42,7 @@ impl Dialer for Plain {
                 let why = format!("{url}: this connection needs TLS");
                 return Err(io::Error::new(io::ErrorKind::Unsupported, why));
             }
-            etch_net::open_socket(url, Route::direct(timeout)).await
+            crate::open_socket(url, Route::direct(timeout)).await
         })
     }
 }

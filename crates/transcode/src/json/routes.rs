@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use etch_api::Method;
 
-use crate::schema::Schema;
+use crate::json::schema::Schema;
 
 /// The JSON gateway's routes, and the schema of their messages.
 pub struct Gateway {

@@ -9,8 +9,8 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use crate::{Address, Stream};
 use bytes::Bytes;
-use etch_net::{Address, Stream};
 use http::header::{HOST, HeaderValue};
 use http::{Request, Response};
 use http_body::Body;
@@ -18,9 +18,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
-use crate::body::{Collector, Content};
-use crate::deadline::Deadline;
-use crate::dial::Dialer;
+use crate::http_client::body::{Collector, Content};
+use crate::http_client::deadline::Deadline;
+use crate::http_client::dial::Dialer;
 
 /// The timeouts of a [`Connection`]. `None` means no timeout.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +58,7 @@ impl Connection {
         let stream = dialer
             .dial(url, timeouts.connect)
             .await
-            .map_err(|error| etch_net::with_context(format_args!("dial {url}"), error))?;
+            .map_err(|error| crate::with_context(format_args!("dial {url}"), error))?;
         let stream = TokioIo::new(Deadline::new(stream, timeouts.read, timeouts.write));
         let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
         Ok(Connection { sender, driver: Some(Box::pin(driver)) })

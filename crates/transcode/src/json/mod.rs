@@ -1,7 +1,5 @@
 //! The JSON form of the API, compatible with grpc-gateway: routes, conversion between JSON and
-//! protobuf, error bodies, the OpenAPI document, and WebSocket frames. This crate does no I/O.
-
-#![forbid(unsafe_code)]
+//! protobuf, error bodies, the OpenAPI document, and WebSocket frames. This module does no I/O.
 
 mod number;
 mod openapi;

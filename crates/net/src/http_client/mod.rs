@@ -3,8 +3,6 @@
 //! [`Client`] keeps a pool of connections for each URL, and buffers each response. [`Connection`] is
 //! a single connection, for bodies that are streamed. The caller supplies TLS through a [`Dialer`].
 
-#![forbid(unsafe_code)]
-
 mod body;
 mod client;
 mod connection;
