@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use etch_rpc::probe::{GATEWAY_REQUEST, NOT_SERVING, SERVING};
+use etch_rpc::probe::{NOT_SERVING, REQUEST, SERVING};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -73,7 +73,7 @@ impl Serving {
 }
 
 async fn ask(target: &Target) -> Option<bool> {
-    let answer = sockets::probe(&target.host, target.port, GATEWAY_REQUEST).await?;
+    let answer = sockets::probe(&target.host, target.port, REQUEST).await?;
     (answer == SERVING || answer == NOT_SERVING).then(|| answer == SERVING)
 }
 

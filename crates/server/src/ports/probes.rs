@@ -1,4 +1,4 @@
-//! Answers the probes of gateways and proxies, which [`etch_rpc::probe`] defines.
+//! Answers the probes of gateways and load balancers, which [`etch_rpc::probe`] defines.
 
 use etch_rpc::probe;
 use tokio::io::AsyncWriteExt as _;
@@ -13,15 +13,10 @@ pub(super) async fn answers_probe(socket: &mut TcpStream, is_serving: bool) -> b
     let Ok(Ok(len)) = timeout(FIRST_BYTES_TIMEOUT, socket.peek(&mut first)).await else {
         return false;
     };
-    let answer = if first[..len].starts_with(probe::REQUEST) {
-        if is_serving { probe::SERVING } else { probe::NOT_SERVING }
-    } else if first.starts_with(probe::SIBLINGS_PREFIX)
-        && first[..len].ends_with(b" HTTP/1.0\r\n\r\n")
-    {
-        probe::NO_SIBLING
-    } else {
+    if !first[..len].starts_with(probe::REQUEST) {
         return false;
-    };
+    }
+    let answer = if is_serving { probe::SERVING } else { probe::NOT_SERVING };
     // Unread bytes would turn the close into a reset.
     let _ = socket.try_read(&mut first);
     let _ = socket.write_all(answer).await;
