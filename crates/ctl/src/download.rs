@@ -201,7 +201,7 @@ fn remove_leftovers(target: &Path) {
             let _ = fs::remove_file(path);
         }
     };
-    // etcd's tool and earlier releases use this name.
+    // etcd's tool uses this name.
     remove_if_idle(&with_suffix(target, SUFFIX), REPLACED_AFTER);
     let Ok(entries) = fs::read_dir(directory_of(target)) else { return };
     let own = stem(target);

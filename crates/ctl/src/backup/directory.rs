@@ -37,9 +37,7 @@ impl Directory {
             bail!("another backup is writing to {}", path.display());
         }
         let directory = Self { path: path.to_owned(), _lock: lock };
-        // Earlier releases add only the suffix.
-        let parts = directory.files(|name| target_of(name).or(name.strip_suffix(SUFFIX)))?;
-        parts.iter().try_for_each(|part| remove(part))?;
+        directory.files(target_of)?.iter().try_for_each(|part| remove(part))?;
         Ok(directory)
     }
 
@@ -116,7 +114,7 @@ mod tests {
         let dated = |year: u32| format!("etch-{year}0101-021500.db");
         let others =
             ["etch-before-upgrade.db".to_owned(), dated(2001) + ".gz", "s.db.part".to_owned()];
-        let parts = [dated(2005) + SUFFIX, dated(2006) + ".etch-0123abcd.part"];
+        let parts = [dated(2005) + ".etch-0123abcd.part"];
         for name in (2001..2005).map(dated).chain(parts).chain(others.clone()) {
             fs::write(temp.path().join(name), "").expect("a file");
         }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -167,7 +167,7 @@ impl RotatedFile {
             // With the `compress` option, rotated files end in `.gz`.
             let names = [name, name.strip_suffix(".gz").unwrap_or(name)];
             let mut stamps = names.iter().filter_map(|name| name.strip_suffix(&extension));
-            let stamp = stamps.find_map(stamp_in)?;
+            let stamp = stamps.find(|text| is_stamp(text))?.to_owned();
             Some((stamp, path))
         });
         // Group the files by timestamp. A file that is being compressed also exists as a partial
@@ -240,16 +240,6 @@ fn stamp_of(time: SystemTime) -> String {
     push_timestamp(&mut stamp, time);
     stamp.truncate(STAMP.len());
     stamp.replace(':', "-")
-}
-
-/// Parses a part of a file name as a timestamp, and returns it in the form of `STAMP`. Also accepts
-/// 13 digits of milliseconds since 1970, which some rotated files have.
-fn stamp_in(text: &str) -> Option<String> {
-    if is_stamp(text) {
-        return Some(text.to_owned());
-    }
-    let ms = text.parse().ok().filter(|_| text.len() == 13)?;
-    Some(stamp_of(UNIX_EPOCH + Duration::from_millis(ms)))
 }
 
 /// Returns `true` if `text` matches `STAMP`. This tells rotated files from unrelated files that
@@ -369,11 +359,8 @@ mod tests {
         let file = open(&path, &Rotation { maxage: 2, ..Rotation::default() });
         let now = SystemTime::now();
         let [young, old] = [1, 3].map(|days| file.aside(now - Duration::from_secs(days * 86_400)));
-        let since = now.duration_since(UNIX_EPOCH).expect("later").as_millis();
-        let by_millis = [1, 3].map(|days| format!("x-{:013}.log", since - days * 86_400_000));
-        let [young_by_millis, old_by_millis] = by_millis.map(|name| folder.join(name));
-        let kept = [young, young_by_millis];
-        let gone = [old, old_by_millis, folder.join(OF_ETCD[0])];
+        let kept = [young];
+        let gone = [old, folder.join(OF_ETCD[0])];
         for path in kept.iter().chain(&gone) {
             fs::write(path, "old").expect("an old file");
         }
