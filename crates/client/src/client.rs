@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 
 use crate::bytes::IntoBytes;
 use crate::call::{CallOptions, Core};
-use crate::config::Config;
 use crate::config::address::{self, Address};
+use crate::config::{Config, Policy};
 use crate::error::{Error, Result};
 use crate::kv::{self, Bound, Compact, CoreKv, Delete, Get, Kv, Put, Txn};
 use crate::lease::{CoreLease, Lease};
@@ -90,12 +90,7 @@ impl Client {
     /// Connections are opened in the background. This function waits only for the lookup of `srv:`
     /// endpoints, for the login of a user, and for the version check of `reject_old_cluster`.
     pub async fn connect(config: impl Into<Config>) -> Result<Client> {
-        Client::open_boxed(config.into(), Route::Environment, false).await
-    }
-
-    /// Like [`Client::connect`], but never through the proxy of `HTTPS_PROXY`.
-    pub async fn connect_directly(config: impl Into<Config>) -> Result<Client> {
-        Client::open_boxed(config.into(), Route::Direct, false).await
+        Client::open_boxed(config.into(), Policy::APPLICATION).await
     }
 
     /// Creates a client for etch's own programs. If no endpoint is reachable, calls fail with
@@ -103,29 +98,24 @@ impl Client {
     /// `Error::Deadline`, and the client never takes a new cluster ID.
     #[doc(hidden)]
     pub async fn connect_typed(config: Config, route: Route) -> Result<Client> {
-        Client::open_boxed(config, route, true).await
+        Client::open_boxed(config, Policy::internal(route)).await
     }
 
     /// Boxes the future of `open`, so that the client's tasks are compiled only once. The body of
     /// an `async fn` is otherwise compiled in each crate that awaits it.
-    fn open_boxed(
-        mut config: Config,
-        route: Route,
-        is_typed: bool,
-    ) -> BoxFuture<'static, Result<Client>> {
-        config.limit_durations();
-        let dialer = Dialer::new(&config, route, is_typed);
-        Box::pin(Client::open(config, dialer))
+    fn open_boxed(config: Config, policy: Policy) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(Client::open(config, policy))
     }
 
-    async fn open(config: Config, dialer: Dialer) -> Result<Client> {
+    async fn open(mut config: Config, policy: Policy) -> Result<Client> {
+        config.limit_durations();
         config.check()?;
         let endpoints = srv::expand(&config.endpoints).await?;
         let addresses = addresses(&endpoints, &config)?;
-        let balancer = Balancer::new(addresses, dialer, config.dial_timeout);
+        let balancer = Balancer::new(addresses, Dialer::new(&config, policy), config.dial_timeout);
         let options = CallOptions::default().require_leader(config.require_leader);
         let core = Arc::new(Core::new(config, balancer));
-        if !core.balancer.dialer.is_typed {
+        if !policy.has_fixed_cluster_id {
             core.confirm_cluster();
         }
         core.await_repairs();

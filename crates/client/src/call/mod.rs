@@ -115,7 +115,7 @@ impl Core {
         Core {
             tokens: Tokens::new(&config),
             config,
-            cluster: ClusterId::new(balancer.dialer.is_typed),
+            cluster: ClusterId::new(balancer.dialer.policy.has_fixed_cluster_id),
             listed_endpoints: AtomicUsize::new(0),
             runtime: balancer.runtime.clone(),
             balancer,

@@ -2,11 +2,13 @@
 
 pub(crate) mod address;
 pub(crate) mod env;
+mod policy;
 mod tls;
 mod yaml;
 
 use std::time::Duration;
 
+pub(crate) use policy::Policy;
 pub use tls::{Pem, Tls};
 
 use crate::error::{Error, Result};

@@ -141,11 +141,11 @@ impl Balancer {
     }
 
     /// Returns the error for a call that has timed out, if none of `endpoints` is connected and an
-    /// attempt to connect has failed. etch's own programs report the timeout instead, as etcd's do.
+    /// attempt to connect has failed.
     pub fn dial_failure(&self, endpoints: &[Arc<Endpoint>]) -> Option<Error> {
         let has_failed = endpoints.iter().all(|endpoint| endpoint.sender().is_none())
             && endpoints.iter().any(|endpoint| !endpoint.why().0.is_empty());
-        (has_failed && !self.dialer.is_typed)
+        (has_failed && !self.dialer.policy.is_timeout_always_deadline)
             .then(|| self.dialer.no_endpoint(endpoints.iter().map(why_of).collect()))
     }
 

@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use tonic::body::Body;
 
 use crate::config::address::Address;
-use crate::config::{Config, Tls};
+use crate::config::{Config, Policy, Tls};
 use crate::error::Error;
 
 /// The ALPN protocol names.
@@ -53,9 +53,7 @@ pub enum Route {
 /// The settings of all connections of a client.
 #[derive(Debug)]
 pub(crate) struct Dialer {
-    route: Route,
-    /// Whether the client comes from `Client::connect_typed`.
-    pub is_typed: bool,
+    pub policy: Policy,
     tls: Tls,
     /// The last valid TLS configuration.
     last_good: LastGood<Arc<ClientConfig>>,
@@ -65,10 +63,9 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    pub fn new(config: &Config, route: Route, is_typed: bool) -> Dialer {
+    pub fn new(config: &Config, policy: Policy) -> Dialer {
         Dialer {
-            route,
-            is_typed,
+            policy,
             tls: config.tls.clone().unwrap_or_default(),
             last_good: LastGood::default(),
             keep_alive_time: config.dial_keep_alive_time,
@@ -81,7 +78,11 @@ impl Dialer {
     pub fn no_endpoint(&self, failures: Vec<(String, DialFault)>) -> Error {
         let (texts, faults): (Vec<_>, _) = failures.into_iter().unzip();
         let why = texts.join("; ");
-        if self.is_typed { Error::Unreachable { why, faults } } else { Error::NoEndpoint(why) }
+        if self.policy.reports_dial_faults {
+            Error::Unreachable { why, faults }
+        } else {
+            Error::NoEndpoint(why)
+        }
     }
 
     /// Opens an HTTP/2 connection. The caller must apply a timeout.
@@ -149,7 +150,7 @@ impl Dialer {
         address: &Address,
         protocol: &[u8],
     ) -> io::Result<Box<dyn Stream>> {
-        let route = match self.route {
+        let route = match self.policy.route {
             Route::Environment => etch_net::Route::Environment,
             Route::Direct => etch_net::Route::Direct(DialOptions::default()),
         };
