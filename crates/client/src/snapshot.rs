@@ -100,12 +100,12 @@ impl Client {
                     continue;
                 }
             }
-            attempts += 1;
-            if !error.is_transient() || attempts >= self.core.config.max_unary_retries {
+            if !error.is_transient() {
                 return Err(error);
             }
             avoid = Some(picked.endpoint);
-            self.core.back_off(attempts).await;
+            attempts += 1;
+            self.core.before_retry(attempts, error).await?;
         }
     }
 

@@ -33,13 +33,13 @@ type Login = (pb::AuthenticateResponse, Arc<Endpoint>);
 
 impl Core {
     /// Logs in as the configured user. The request is retried, because issuing a token twice is
-    /// harmless. While no member has a leader, the login waits; with `require_leader`, that wait
-    /// uses up the retries.
+    /// harmless. While no member has a leader, the login waits. With `require_leader`, each round
+    /// over all endpoints then counts as one failed attempt.
     pub(super) async fn log_in(&self, options: &CallOptions) -> Result<Login> {
         let require_leader = options.require_leader || self.config.require_leader;
         // An attempt on a doubtful member keeps running, because that member may only be slow.
         let mut doubtful = Fuse::<BoxFuture<'_, Result<Login>>>::terminated();
-        let mut attempts = 0;
+        let mut failures = 0;
         let mut leaderless = 0_usize;
         let mut avoid = None;
         loop {
@@ -73,15 +73,13 @@ impl Core {
                 if !leaderless.is_multiple_of(self.balancer.endpoints().len()) {
                     continue;
                 }
-                attempts += u32::from(require_leader);
                 sleep(LEADER_PAUSE).await;
-            } else {
-                attempts += 1;
-                self.back_off(attempts).await;
+                if !require_leader {
+                    continue;
+                }
             }
-            if attempts >= self.config.max_unary_retries.max(1) {
-                return Err(error);
-            }
+            failures += 1;
+            self.before_retry(failures, error).await?;
         }
     }
 

@@ -14,6 +14,7 @@ pub(crate) mod hub;
 pub(crate) mod link;
 mod login;
 pub(crate) mod method;
+mod retry;
 mod survey;
 pub(crate) mod token;
 mod unary;

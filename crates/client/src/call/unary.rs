@@ -327,13 +327,11 @@ impl Core {
                 (error, again)
             }
         };
-        if !again || retry.attempts >= self.config.max_unary_retries {
+        if !again {
             return Err(error);
         }
-        tracing::debug!(method = call.name(), attempt = retry.attempts, %error, "trying again");
         retry.avoid = Some(picked.endpoint.clone());
-        self.back_off(retry.attempts).await;
-        Ok(())
+        self.before_retry(retry.attempts, error).await
     }
 
     /// Sends the request once.
@@ -359,20 +357,6 @@ impl Core {
         match grpc.unary(request, path, codec).await {
             Ok(answer) => Ok(answer.into_inner()),
             Err(status) => Err(classify(&status)),
-        }
-    }
-
-    /// Whether a learner has refused the request, and there is another endpoint to try.
-    pub(crate) fn is_for_voters(&self, error: &Error) -> bool {
-        error.is(EtcdError::NotSupportedForLearner) && self.balancer.endpoints().len() > 1
-    }
-
-    /// Sleeps for the backoff interval each time a majority of the endpoints has been tried.
-    pub(crate) async fn back_off(&self, attempt: u32) {
-        let majority = self.balancer.endpoints().len() as u32 / 2 + 1;
-        if attempt.is_multiple_of(majority) {
-            let jitter = self.config.backoff_jitter_fraction * (2.0 * fastrand::f64() - 1.0);
-            tokio::time::sleep(self.config.backoff_wait_between.mul_f64(1.0 + jitter)).await;
         }
     }
 }

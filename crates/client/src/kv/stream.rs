@@ -192,17 +192,17 @@ impl RangeCall {
                     Err(error) => return Some((Err(error), self)),
                 }
             }
-            attempts += 1;
-            let again = error.is_transient() || self.core.is_for_voters(&error);
-            let again = again && Method::RangeStream.is_repeatable();
-            if !again || attempts >= self.core.config.max_unary_retries {
+            if !error.is_transient() && !self.core.is_for_voters(&error) {
                 return Some((Err(error), self));
             }
             if let RangeCallState::Open(_, endpoint) = open {
                 avoid = Some(endpoint);
             }
+            attempts += 1;
+            if let Err(error) = self.core.before_retry(attempts, error).await {
+                return Some((Err(error), self));
+            }
             self.state = RangeCallState::Closed;
-            self.core.back_off(attempts).await;
         }
     }
 
