@@ -116,4 +116,4 @@ pub type DeleteResponse = pb::DeleteRangeResponse;
 /// The response to a transaction.
 pub type TxnResponse = pb::TxnResponse;
 #[doc(hidden)]
-pub use net::{dial::Route, page::get_page};
+pub use net::dial::Route;

@@ -11,16 +11,20 @@ use std::time::Duration;
 
 use crate::{Address, Stream};
 use bytes::Bytes;
-use http::header::{HOST, HeaderValue};
+use http::header::{CONNECTION, HOST, HeaderValue};
 use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
+use crate::http_client::BoxError;
 use crate::http_client::body::{Collector, Content};
 use crate::http_client::deadline::Deadline;
 use crate::http_client::dial::Dialer;
+
+/// The maximum size of the body that [`get_page`] accepts.
+const PAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The timeouts of a [`Connection`]. `None` means no timeout.
 #[derive(Clone, Copy, Debug)]
@@ -59,8 +63,12 @@ impl Connection {
             .dial(url, timeouts.connect)
             .await
             .map_err(|error| crate::with_context(format_args!("dial {url}"), error))?;
-        let stream = TokioIo::new(Deadline::new(stream, timeouts.read, timeouts.write));
-        let (sender, driver) = http1::handshake(stream).await.map_err(io::Error::other)?;
+        Connection::over(Deadline::new(stream, timeouts.read, timeouts.write)).await
+    }
+
+    async fn over(stream: Deadline<Box<dyn Stream>>) -> io::Result<Connection> {
+        let handshake = http1::handshake(TokioIo::new(stream));
+        let (sender, driver) = handshake.await.map_err(io::Error::other)?;
         Ok(Connection { sender, driver: Some(Box::pin(driver)) })
     }
 
@@ -122,6 +130,20 @@ impl Connection {
     pub fn spawn(self) -> tokio::task::AbortHandle {
         tokio::spawn(async { self.driver?.await.ok() }).abort_handle()
     }
+}
+
+/// Gets the page at `path` over an open stream, and closes the stream. The caller sets the timeout.
+pub async fn get_page(
+    stream: Box<dyn Stream>,
+    url: &Address,
+    path: &str,
+) -> Result<Response<Bytes>, BoxError> {
+    let mut connection = Connection::over(Deadline::new(stream, None, None)).await?;
+    let request = Request::get(path).header(CONNECTION, "close");
+    let request = request.body(Content::Whole(Bytes::new()))?;
+    let (head, mut body) = connection.send(url, request).await?.into_parts();
+    let page = connection.read_to_end(&mut body, PAGE_BYTES_MAX).await?;
+    Ok(Response::from_parts(head, page.ok_or("the page is too large")?))
 }
 
 /// Awaits a future while it drives the connection.

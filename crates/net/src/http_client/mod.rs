@@ -1,4 +1,4 @@
-//! An HTTP/1.1 client, for the requests between members and to S3.
+//! An HTTP/1.1 client, for the requests between members, to S3, and for a member's metrics.
 //!
 //! [`Client`] keeps a pool of connections for each URL, and buffers each response. [`Connection`] is
 //! a single connection, for bodies that are streamed. The caller supplies TLS through a [`Dialer`].
@@ -12,7 +12,7 @@ mod pool;
 
 pub use body::{Collector, Content};
 pub use client::{CallError, CallLimits, Client, Exclusive};
-pub use connection::{Connection, Timeouts, explain};
+pub use connection::{Connection, Timeouts, explain, get_page};
 pub use deadline::Deadline;
 pub use dial::{BoxFuture, Dialer, Plain};
 

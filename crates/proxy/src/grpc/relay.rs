@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etch_net::Address;
+use etch_net::http_client::get_page;
 use http::StatusCode;
 
 use super::Shared;
@@ -24,8 +25,7 @@ pub(super) async fn get(shared: &Shared, address: &Address, path: &str) -> io::R
 async fn ask(shared: &Shared, address: &Address, path: &str) -> io::Result<Bytes> {
     let _permit = shared.pages.acquire().await;
     let io = shared.config.upstream_config.dialer.dial(address, b"http/1.1").await?;
-    let page =
-        etch_client::get_page(io, &address.authority, path).await.map_err(io::Error::other)?;
+    let page = get_page(io, address, path).await.map_err(io::Error::other)?;
     match page.status() {
         StatusCode::OK => Ok(page.into_body()),
         other => Err(io::Error::other(other.to_string())),
