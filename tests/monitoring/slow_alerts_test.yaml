@@ -45,12 +45,13 @@ tests:
         eval_time: 25h
         exp_samples: []
 
-  - name: backups of an older etchctl stop, and a removed CA stays in use
+  - name: backups stop, and a removed CA stays in use
     interval: 1h
     input_series:
       - {series: 'up{job="etch", instance="a"}', values: 1x27}
       - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 1x27}
-      - {series: 'etch_backup_last_success_seconds{job="node", instance="a"}', values: 0x27}
+      - {series: 'etcd_server_id{job="etch", instance="a", server_id="1a"}', values: 1x27}
+      - {series: 'etch_backup_last_success_seconds{job="node", instance="a", server_id="1a"}', values: 0x27}
       - {series: 'etch_tls_untrusted_connections{job="etch", instance="a"}', values: 2x27}
     promql_expr_test:
       - expr: *firing

@@ -268,7 +268,7 @@ groups:
       # Backups. The metric etch_backup_* comes from `etchctl backup --metrics-file`.
 
       # The label `server_id` of a backup names its source: a member, which may have been replaced since, or a replica in the
-      # job JOB-replicas. Older versions of etchctl write no such label, so their backups count for every cluster.
+      # job JOB-replicas.
       - alert: EtchBackupMissing
         expr: |
           group by (job, namespace) (etcd_server_has_leader{job!~".*-(backup|operator|proxy|replicas)"})
@@ -276,7 +276,6 @@ groups:
             unless on (job, namespace) label_replace(
               group by (job, namespace, server_id) (max_over_time(etcd_server_id[2d])) and on (server_id) etch_backup_last_success_seconds,
               "job", "$1", "job", "(.*)-replicas")
-            unless on () etch_backup_last_success_seconds{server_id=""}
         for: 1h
         labels: {severity: warning}
         annotations:

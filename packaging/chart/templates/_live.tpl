@@ -91,7 +91,7 @@ Sets .Live, once, so that all templates decide on the same facts:
 {{- end }}
 {{- if not $runs }}true{{ end }}
 {{- else }}
-{{- /* Earlier versions of the chart kept no record, but their Job tells. */}}
+{{- /* The Job tells even without a record, which is missing if its hook has not run. */}}
 {{- $job := dict }}
 {{- $pattern := printf "^%s$" ($live.record.job | default (include "etch.jobName" (list . "init-[0-9a-f]+"))) }}
 {{- range (lookup "batch/v1" "Job" (include "etch.namespace" .) "").items }}

@@ -9,7 +9,7 @@
 {{- $old = lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" .) (include "etch.fullname" .) }}
 {{- end }}
 {{- $isWanted := dig "enabled" (or (include "etch.isOwned" (list . $old)) (not $isOpen) (not (dig "allowExternalEgress" true $given))) $given }}
-{{- /* Policies add up, so one that admits everybody would undo the user's. Earlier versions of the chart ignored `enabled`. */}}
+{{- /* Policies add up, so one that admits everybody would undo the user's. */}}
 {{- $other := and $isWanted (include "etch.otherPolicy" .) }}
 {{- $isTaken := and (eq (toString $other) (include "etch.fullname" .)) (not (include "etch.isOwned" (list . $old))) }}
 {{- $extras := list }}
