@@ -9,6 +9,6 @@ else
   ETCH_PACKAGES=$(realpath "$ETCH_PACKAGES")
   cd "$(dirname "$0")/../.."
 fi
-# The other tests of that directory would have these built first. This one runs no server outside of its machines.
+# The other tests of that package would have these built first. This one runs no server outside of its machines.
 export ETCH_PACKAGES {ETCH,ETCD,ETCDCTL,ETCDUTL,BBOLT}_BIN=/bin/false
-exec go -C tests/interop test . -v -vet=off -count=1 -timeout 60m -run '^TestBoot$' "$@"
+exec go -C tests/interop test ./packaging -v -vet=off -count=1 -timeout 60m -run '^TestBoot$' "$@"

@@ -1,12 +1,13 @@
 //! `cargo xtask interop`: builds the program, and runs the Go tests of `tests/interop` against it.
 
-use std::collections::BTreeMap;
-use std::env;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader};
 use std::path::{self, Path};
 use std::process::{Command, Stdio};
+use std::{env, fs};
 
 use anyhow::{anyhow, ensure};
+use regex::bytes::RegexBuilder;
 use serde_json::Value;
 
 use crate::{cargo, target_dir};
@@ -15,7 +16,8 @@ const HELP: &str = "\
 cargo xtask interop [--release | --etch PATH] [PATTERN] [FLAG of go test...]
 
 Builds etch as for the Rust tests, and runs the Go tests that match PATTERN, which is that of `go test -run`. Fails if
-no such test has run. The timeout is one hour, unless -timeout is given.
+no such test has run. The packages with such tests run one after the other. The timeout is one hour for each package,
+unless -timeout is given.
 
   --release      build and test the release build, as measurements need
   --etch PATH    test this program, and do not build etch
@@ -53,7 +55,10 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
         _ => ("", args),
     };
 
-    let mut go = go_test(root, &target.join("tools/bin"))?;
+    let module = root.join("tests/interop");
+    let packages = packages(&module, pattern)?;
+    ensure!(!packages.is_empty(), "no test that matches `{pattern}` has run");
+    let mut go = go_test(&module, &packages, &target.join("tools/bin"))?;
     go.env("ETCH_BIN", &etch).args(["-run", pattern]).args(flags).stdout(Stdio::piped());
     let mut go = go.spawn().map_err(|e| anyhow!("go did not start: {e}"))?;
     let mut report = Report { is_verbose: has("-v"), ..Report::default() };
@@ -78,11 +83,41 @@ fn has_late_pattern(args: &[String]) -> bool {
     args.windows(2).any(|pair| pair[1].starts_with("Test") && pair[0] != "-skip")
 }
 
+/// Returns the packages that have a test for the pattern. Go would link and start all packages, and
+/// each would refuse the flags that only another package defines.
+fn packages(module: &Path, pattern: &str) -> anyhow::Result<BTreeSet<String>> {
+    let functions: Vec<&str> = alternatives(pattern).iter().map(|levels| levels[0]).collect();
+    let wanted = RegexBuilder::new(&functions.join("|")).unicode(false).build()?;
+    let mut directories = vec![module.to_owned()];
+    for entry in fs::read_dir(module)? {
+        directories.push(entry?.path());
+    }
+    let mut packages = BTreeSet::new();
+    for directory in directories.iter().filter(|path| path.is_dir()) {
+        for entry in fs::read_dir(directory)? {
+            let file = entry?.path();
+            if file.to_string_lossy().ends_with("_test.go")
+                && tests(&fs::read_to_string(file)?).any(|name| wanted.is_match(name.as_bytes()))
+            {
+                packages.insert(format!("./{}", directory.strip_prefix(module)?.display()));
+            }
+        }
+    }
+    Ok(packages)
+}
+
+/// Returns the names of the test functions in a Go file.
+fn tests(source: &str) -> impl Iterator<Item = &str> {
+    let functions = source.lines().filter_map(|line| line.strip_prefix("func ")?.split('(').next());
+    functions.filter(|name| name.starts_with("Test") && *name != "TestMain")
+}
+
 /// Returns a `go test` that finds the tools of `.ci/setup`, and never answers from Go's cache.
-fn go_test(root: &Path, tools: &Path) -> anyhow::Result<Command> {
+fn go_test(module: &Path, packages: &BTreeSet<String>, tools: &Path) -> anyhow::Result<Command> {
     let mut go = Command::new("go");
-    go.args(["test", ".", "-json", "-count=1", "-timeout=1h"]);
-    go.current_dir(root.join("tests/interop"));
+    // With one package at a time, `-parallel` bounds the load, and a serial test runs alone.
+    go.arg("test").args(packages).args(["-p=1", "-json", "-count=1", "-timeout=1h"]);
+    go.current_dir(module);
     let path = env::var_os("PATH").unwrap_or_default();
     go.env("PATH", env::join_paths([tools.into()].into_iter().chain(env::split_paths(&path)))?);
     for (variable, name) in [("ETCD_3_4_BIN", "etcd-3.4"), ("ETCDCTL_3_4_BIN", "etcdctl-3.4")] {
@@ -134,25 +169,37 @@ impl Report {
     }
 }
 
-/// Counts the levels of tests that a pattern names, in its longest alternative. As in Go, a `/` or
-/// `|` separates nothing inside brackets or parentheses, or after a backslash.
+/// Counts the levels of tests that a pattern names, in its longest alternative.
 fn levels(pattern: &str) -> usize {
-    let (mut most, mut level, mut groups, mut in_class) = (1, 1, 0, false);
-    let mut letters = pattern.chars();
-    while let Some(letter) = letters.next() {
+    alternatives(pattern).iter().map(Vec::len).max().unwrap_or(1)
+}
+
+/// Splits a pattern into its alternatives, and each alternative into its levels. As in Go, a `/` or
+/// `|` separates nothing inside brackets or parentheses, or after a backslash.
+fn alternatives(pattern: &str) -> Vec<Vec<&str>> {
+    let (mut all, mut levels) = (Vec::new(), Vec::new());
+    let (mut start, mut groups, mut in_class) = (0, 0, false);
+    let mut letters = pattern.char_indices();
+    while let Some((at, letter)) = letters.next() {
         match letter {
             '\\' => _ = letters.next(),
             '[' | ']' => in_class = letter == '[',
             _ if in_class => {}
             '(' => groups += 1,
             ')' => groups -= 1,
-            '/' if groups == 0 => level += 1,
-            '|' if groups == 0 => level = 1,
+            '/' | '|' if groups == 0 => {
+                levels.push(&pattern[start..at]);
+                start = at + 1;
+                if letter == '|' {
+                    all.push(std::mem::take(&mut levels));
+                }
+            }
             _ => {}
         }
-        most = most.max(level);
     }
-    most
+    levels.push(&pattern[start..]);
+    all.push(levels);
+    all
 }
 
 #[cfg(test)]
@@ -166,6 +213,27 @@ mod tests {
         let cases = [("", 1), ("^(A|B)$", 1), ("A$/b/c", 3), ("A/b|C/d", 2), (r"A[/(]\/(/)/b", 2)];
         for (pattern, wanted) in cases {
             assert_eq!(levels(pattern), wanted, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn only_packages_with_a_matching_test_are_run() {
+        let module = tempfile::tempdir().unwrap();
+        for (package, test) in [("api", "TestPut"), ("tools", "TestCtlPut")] {
+            let source =
+                format!("func TestMain(m *testing.M) {{}}\nfunc {test}(t *testing.T) {{}}");
+            fs::create_dir(module.path().join(package)).unwrap();
+            fs::write(module.path().join(package).join("a_test.go"), source).unwrap();
+        }
+        for (pattern, wanted) in [
+            ("", &["./api", "./tools"][..]),
+            ("Put$", &["./api", "./tools"]),
+            ("TestPut/Ctl", &["./api"]),
+            (r"TestOther/a|^(TestCtl\w+|TestB)$/b", &["./tools"]),
+            ("TestMain", &[]),
+        ] {
+            let found = Vec::from_iter(packages(module.path(), pattern).unwrap());
+            assert_eq!(found, wanted, "{pattern}");
         }
     }
 

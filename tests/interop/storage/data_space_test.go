@@ -1,0 +1,93 @@
+package storage
+
+// The disk space that a member's files take.
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etch.test/interop/harness"
+)
+
+// TestLogStaysWithinMaxWals: only the newest raft snapshot keeps log files, and etcd needs no other files.
+func TestLogStaysWithinMaxWals(t *testing.T) {
+	t.Parallel()
+	s := harness.StartServer(t, "etch", "--snapshot-count=75", "--max-wals=2")
+	awaitFiles := func(want int) {
+		t.Helper()
+		harness.Until(t, "old log files are deleted", func() error {
+			if files, _ := filepath.Glob(s.Dir + "/member/wal/*.wal"); len(files) != want {
+				return fmt.Errorf("want %d files, got %v", want, files)
+			}
+			return nil
+		})
+	}
+	// The only snapshot is in the second file, so the start of the third file must delete the first file.
+	harness.PutMegabytes(t, harness.NewClient(t, s), 126)
+	harness.Only(t, s.Dir+"/member/wal/0000000000000002-*.wal")
+	awaitFiles(2)
+
+	// A later snapshot releases the second file, and a start deletes the surplus.
+	client := harness.NewClient(t, s)
+	harness.Until(t, "further snapshots are saved", func() error {
+		for range 40 {
+			harness.PutAll(t, client, "last=acknowledged")
+		}
+		if files, _ := filepath.Glob(s.Dir + "/member/snap/*.snap"); len(files) < 3 {
+			return fmt.Errorf("snapshots: %v", files)
+		}
+		return nil
+	})
+	s.Stop(t, syscall.SIGTERM)
+	s.Args = []string{"--max-wals=1"}
+	s.Start(t)
+	awaitFiles(1)
+
+	s.Stop(t, syscall.SIGKILL)
+	s.Program = "etcd"
+	s.Start(t)
+	harness.RunWithInput(t, s, "ctl get last", "", 0, "acknowledged")
+}
+
+// TestIdleMemberReturnsDiskSpace: after a compaction, the database file shrinks without another request. The older raft
+// snapshots keep no log file.
+func TestIdleMemberReturnsDiskSpace(t *testing.T) {
+	t.Parallel()
+	s := harness.StartServer(t, "etch", "--snapshot-count=20", "--max-wals=1")
+	client := harness.NewClient(t, s)
+	harness.PutMegabytes(t, client, 64)
+	var revision int64
+	for range 25 {
+		revision = harness.PutAll(t, client, "last=acknowledged")
+	}
+	harness.OK[*clientv3.CompactResponse](t)(client.Compact(harness.Timeout(), revision, clientv3.WithCompactPhysical()))
+	harness.Until(t, "the files shrink", func() error {
+		size := harness.OK[os.FileInfo](t)(os.Stat(s.Dir + "/member/snap/db")).Size()
+		if files, _ := filepath.Glob(s.Dir + "/member/wal/*.wal"); size > 8<<20 || len(files) != 1 {
+			return fmt.Errorf("the database has %d bytes, and the log has %d files", size, len(files))
+		}
+		return nil
+	})
+	s.Restart(t, syscall.SIGKILL)
+	harness.RunWithInput(t, s, "ctl get last", "", 0, "acknowledged")
+}
+
+// TestStartDefragmentsAboveTheThreshold: etcd writes the file, because etch would shrink the file while it runs.
+func TestStartDefragmentsAboveTheThreshold(t *testing.T) {
+	t.Parallel()
+	s := harness.StartServer(t, "etcd", "--bootstrap-defrag-threshold-megabytes=4")
+	client := harness.NewClient(t, s)
+	harness.PutMegabytes(t, client, 12)
+	revision := harness.PutAll(t, client, "large=small")
+	harness.OK[*clientv3.CompactResponse](t)(client.Compact(harness.Timeout(), revision, clientv3.WithCompactPhysical()))
+	s.Stop(t, syscall.SIGTERM)
+	s.Program = "etch"
+	s.Start(t)
+	s.Says(t, "finished defragmenting directory", ` kB"`)
+	harness.RunWithInput(t, s, "ctl get large", "", 0, "small")
+}
