@@ -46,10 +46,7 @@ impl MemberStatus {
 /// before the survey. A voter that is behind may need a snapshot, which a damaged leader cannot
 /// send.
 pub fn substitute<'a>(us: &'a MemberStatus, survey: &'a Survey) -> Option<&'a Row> {
-    let is_intact = |member: &MemberStatus| {
-        mutant!(LastCopyGivenUp, return true);
-        member.damage().is_none() && !member.is_in_doubt()
-    };
+    let is_intact = |member: &MemberStatus| member.damage().is_none() && !member.is_in_doubt();
     let is_current = |member: &MemberStatus| member.leader != 0 && member.last_index >= us.applied;
     let voters = survey.answers.iter().filter_map(|(url, answer)| {
         let (_, rows) = answer.table().filter(|(cluster, _)| *cluster == us.cluster)?;

@@ -7,8 +7,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use etch_mutant::mutant;
-
 use crate::agent::Agent;
 use crate::survey::labels;
 use crate::{Machine, MemberStatus, Mode, ProbeResult, State, Status, Survey, majority};
@@ -63,10 +61,9 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
     check_comparable(survey)?;
     let survivors = survivors(survey);
     let survivors = || survivors.iter().copied();
-    let mut best = survivors().max_by_key(|(url, status, member)| {
+    let best = survivors().max_by_key(|(url, status, member)| {
         let is_fit = status.mode == Mode::AutoJoin && status.list.has_url(url);
-        let mut is_intact = member.damage().is_none() && !member.is_outvoted();
-        mutant!(RecoversFromDamaged, is_intact = true);
+        let is_intact = member.damage().is_none() && !member.is_outvoted();
         (
             is_intact,
             !member.is_in_doubt(),
@@ -78,7 +75,6 @@ pub fn plan_recovery(survey: &Survey) -> Result<Plan, PlanError> {
             Reverse(member.id),
         )
     });
-    mutant!(RecoversFromLaggard, best = survivors().min_by_key(|(.., m)| m.last_index));
     let Some((url, status, chosen)) = best else {
         if lacks_auto_join(survey) {
             return Err(PlanError::NoAutoJoin);

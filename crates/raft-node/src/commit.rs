@@ -1,7 +1,6 @@
 //! When the applied changes are committed to the B+tree, and when a raft snapshot goes with them. Not here: the commit
 //! itself, which is the driver's job.
 
-use etch_mutant::mutant;
 use etch_state::State;
 
 use crate::Caller;
@@ -61,12 +60,11 @@ impl<T: Caller> Node<T> {
         }
         let Some(&Commit { index, ref snapshot, .. }) = self.tree.staged() else { return };
         // A raft snapshot counts only if the WAL records its index as committed.
-        let mut is_logged = if snapshot.is_some() {
+        let is_logged = if snapshot.is_some() {
             self.record_commit(index, out)
         } else {
             index <= self.logged_index()
         };
-        mutant!(TreeAheadOfLog, is_logged = true);
         if is_logged {
             out.commit = self.tree.take_staged();
         }

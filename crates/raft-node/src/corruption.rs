@@ -78,7 +78,6 @@ pub struct Witnesses {
 
 impl Witnesses {
     fn are_majority(&self, members: &[u64]) -> bool {
-        mutant!(LeaderIsRight, return members.contains(&self.us));
         let counts = |id: &&u64| self.voters.contains(id) && !self.copies.contains(id);
         members.iter().filter(counts).count() > self.voters.len() / 2
     }

@@ -99,14 +99,12 @@ impl<T: Caller> Node<T> {
 
     /// Whether a request of an earlier term may still return to the queue.
     pub(crate) fn awaits_lost_proposals(&self) -> bool {
-        mutant!(LostProposalOvertaken, return false);
         self.pending.has_bound_before(self.proposal_term().unwrap_or(self.raft.term()))
     }
 
     /// Puts the requests that can no longer be committed at the front of the queue, in their order.
     /// The results of all applied entries must have been handled.
     pub(crate) fn requeue_lost_proposals(&mut self) {
-        mutant!(LostProposalWaits, return);
         let Some(mut term) = self.applier.state().map(State::term) else { return };
         mutant!(RepeatedAtElection, term = self.raft.term());
         mutant!(
@@ -118,9 +116,7 @@ impl<T: Caller> Node<T> {
         self.pending.unbind_before(term, |id, data| {
             // invariant I13: the write of a client that has hung up is not repeated.
             self.leadership.set_reachable(None, self.now_ms);
-            let mut origin = Origin::Caller(id);
-            mutant!(EndedProposalRepeated, origin = Origin::Node { as_leader_of: None });
-            self.proposals.push(origin, Entry { data, ..Entry::default() });
+            self.proposals.push(Origin::Caller(id), Entry { data, ..Entry::default() });
         });
         self.proposals.prioritize_last(self.proposals.len() - queued_before);
     }

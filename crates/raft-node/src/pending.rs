@@ -186,7 +186,6 @@ impl<T> Pending<T> {
 
     /// Records that the request `id` may be in the log before any repetition of an earlier request.
     pub fn overtake_with(&mut self, id: u64) {
-        mutant!(OvertakenProposalRepeated, return);
         self.overtaken_before = self.overtaken_before.max(id);
     }
 

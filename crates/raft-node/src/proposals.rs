@@ -240,7 +240,6 @@ impl<T: Caller> Node<T> {
                     CallState::HungUp { began_ms }
                         if !self.leadership.is_reachable_since(began_ms) =>
                     {
-                        mutant!(HangUpIgnored, return true);
                         Error::NoLeader
                     }
                     _ if deadline_ms > self.now_ms => return true,
@@ -254,10 +253,7 @@ impl<T: Caller> Node<T> {
                 }
                 false
             }
-            Origin::Node { as_leader_of } => {
-                mutant!(DeposedLeaderRevokes, return true);
-                as_leader_of.is_none_or(leads_in)
-            }
+            Origin::Node { as_leader_of } => as_leader_of.is_none_or(leads_in),
             // This member cannot know whether the call has ended. While it leads, the proposal cannot overtake a newer
             // write. Otherwise the proposal may be late by an election timeout, so that a transfer of the leadership
             // loses no write.

@@ -33,7 +33,6 @@ impl RoundIds {
 
     /// A new id.
     pub fn next(&mut self) -> u64 {
-        mutant!(ReadIdReused, return self.prefix | self.next & COUNTER);
         self.next = self.next.wrapping_add(1);
         self.prefix | self.next & COUNTER
     }
@@ -140,7 +139,6 @@ impl<T> Reads<T> {
 
     /// Forgets the last successful round, after a change of the term or the leader.
     pub fn forget_success(&mut self) {
-        mutant!(RenewalWindowOutlivesTerm, return);
         self.last_success_ms = None;
     }
 
@@ -180,17 +178,10 @@ impl<T> Reads<T> {
     /// Begins a read-index round for the waiting reads, if a round is due. `ask` sends the
     /// read-index request and returns its id.
     pub fn ask(&mut self, now_ms: u64, ask: impl FnOnce() -> u64) {
-        mutant!(
-            ReadIndexNotRetried,
-            if self.has_round() {
-                return;
-            }
-        );
         if self.wake_at().map_or(self.has_waiting(), |due_ms| due_ms <= now_ms) {
             let readers = mem::take(&mut self.waiting);
             let peers = mem::take(&mut self.peers);
             self.rounds.push_back(Round { id: ask(), asked_ms: now_ms, readers, peers });
-            mutant!(RenewalWindowWithoutMajority, self.last_success_ms = Some(now_ms));
         }
     }
 
@@ -214,7 +205,6 @@ impl<T> Reads<T> {
             };
             self.round_trip_ms = now_ms.saturating_sub(self.rounds[at].asked_ms);
             self.last_success_ms = Some(self.rounds[at].asked_ms);
-            mutant!(RenewalWindowFromResponse, self.last_success_ms = Some(now_ms));
             for round in self.rounds.drain(..=at) {
                 self.confirmed.extend(round.readers.into_iter().map(|r| (index, r)));
                 round.peers.into_iter().for_each(|peer| tell(peer, index));

@@ -24,7 +24,6 @@ use etch_disk::backend::{self, Bolt};
 use etch_disk::fs::{Disk, File, Open, absent_as_none, sync_dir_above};
 use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal::{self, Torn, Wal, WalError};
-use etch_mutant::mutant;
 use etch_state::configuration::{Configuration, Difference};
 use etch_state::members::{Member, cluster_id};
 use etch_state::version::Version;
@@ -231,7 +230,6 @@ impl Recovery {
             disk.remove(&self.db()).map_err(|e| RecoverError::Io(self.db(), e))?;
         }
         let (backend, state) = self.open_state(disk)?;
-        mutant!(ReceivedDatabaseRemoved, self.remove_received(disk)?);
         let recovered = if has_wal && !(state.index() == 0 && self.has_no_cluster(disk.as_ref())?) {
             self.reopen(disk, backend, state, may_force)
         } else {

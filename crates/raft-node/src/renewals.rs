@@ -31,7 +31,6 @@
 //! could be a revocation that a follower has already acknowledged to its client. So a renewal can
 //! only miss a revocation that a successor has committed.
 
-use etch_mutant::mutant;
 use etch_state::Reply;
 
 use crate::Caller;
@@ -48,10 +47,8 @@ impl<T: Caller> Node<T> {
     /// Publishes the end of the renewal window. Must run before the messages of a turn leave,
     /// because they tell the followers the commit index.
     pub(crate) fn publish_renewal_window(&self) {
-        let mut is_applied = self.view.applied() >= self.raft.committed();
-        mutant!(RenewalWindowBeforeApply, is_applied = true);
-        let mut window_ms = (self.config.election_ms / 3).min(RENEWAL_WINDOW_MAX_MS);
-        mutant!(RenewalWindowTooLong, window_ms = 2 * self.config.election_ms);
+        let is_applied = self.view.applied() >= self.raft.committed();
+        let window_ms = (self.config.election_ms / 3).min(RENEWAL_WINDOW_MAX_MS);
         let began_ms = self.reads.last_success_ms().filter(|_| is_applied && self.raft.is_leader());
         self.view.set_renewal_window_end_ms(began_ms.map_or(0, |began_ms| began_ms + window_ms));
     }
@@ -80,8 +77,7 @@ impl<T: Caller> Node<T> {
         let changes = &self.lease_changes;
         let is_ready = |index: u64, lease: Option<i64>| {
             let is_known = runs_leases && changes.has_scanned(index);
-            let mut is_unchanged = lease.is_some_and(|id| !changes.contains(id));
-            mutant!(RevokedLeaseRenewed, is_unchanged = lease.is_some());
+            let is_unchanged = lease.is_some_and(|id| !changes.contains(id));
             index <= applied || is_known && is_unchanged
         };
         self.reads.release(is_ready, |caller| out.replies.push((caller, Ok(Reply::default()))));

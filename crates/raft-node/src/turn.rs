@@ -57,7 +57,6 @@ impl<T: Caller> Node<T> {
     fn release_unconfirmed_reads(&mut self, out: &mut Output<T>) {
         let mut may_answer = self.is_sole_leader();
         mutant!(StaleLeader, may_answer |= self.raft.is_leader());
-        mutant!(NewLeaderReadsEarly, may_answer |= self.raft.is_new_leader());
         if may_answer {
             self.reads.release_all(|caller| out.replies.push((caller, Ok(Reply::default()))));
         }
@@ -264,7 +263,6 @@ impl<T: Caller> Node<T> {
         let unneeded = self.feeds.unneeded();
         log.compact(cut.always.min(unneeded).max(unreadable));
         log.shrink(cut.if_large.min(unneeded), usage.newest_bytes);
-        mutant!(UnboundedFeed, return);
         // Under memory pressure, drop the entries kept for read replicas before those kept for a
         // lagging member.
         log.shrink(cut.if_large, usage.newest_bytes.max(usage.bytes_max / 2));
@@ -293,9 +291,6 @@ impl<T: Caller> Node<T> {
             self.slow_disk.stopped_leading();
             self.avoid_leadership.stopped_leading();
             self.version_publisher.forget_lowest();
-        }
-        if self.raft.is_leader() {
-            mutant!(ReadBeforeReplay, self.view.set_sole_leader(self.membership.is_sole_voter()));
         }
         if before == leader {
             return;

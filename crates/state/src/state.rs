@@ -296,7 +296,6 @@ impl State {
             if let Some(request) = request {
                 let applied = applying.apply(index, &request, awaited.contains(&request.id));
                 self.stall = applying.batch.unreadable.take();
-                mutant!(UnreadableEntrySkipped, self.stall = None);
                 if self.stall.is_some() {
                     break;
                 }

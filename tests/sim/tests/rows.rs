@@ -1,5 +1,5 @@
 //! Upstream's bugs that concern keys, leases and watches of one member, as scenarios under their
-//! numbers. With the bug put back (`cargo xtask mutants` has the switches) the scenario fails.
+//! numbers.
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -4,8 +4,6 @@
 use std::io;
 use std::sync::Arc;
 
-use etch_mutant::mutant;
-
 use super::batch::Write;
 use super::bolt::Writer;
 use super::meta::{Meta, NO_FREELIST};
@@ -72,12 +70,8 @@ impl Writer {
         }
         self.buf = buf;
         let (meta, pages) = result.inspect_err(|_| self.space.rollback())?;
-        let mut flush = true;
-        mutant!(UnsyncedDefragStep, flush = shrink.is_none());
         // From here on, an error leaves the file in an unknown state.
-        if flush {
-            self.file.sync().inspect_err(|e| self.broken = Some(e.into()))?;
-        }
+        self.file.sync().inspect_err(|e| self.broken = Some(e.into()))?;
         self.write_meta(base, meta)?;
         let root = self.finish(base, meta).inspect_err(|e| self.broken = Some(e.into()))?;
         base.shared.findings.forget(|key| deletes_revision(&work, key));

@@ -11,8 +11,6 @@
 use std::io;
 use std::ops::Range;
 
-use etch_mutant::mutant;
-
 use super::meta::NO_FREELIST;
 use super::page::{
     BucketRoot, HEADER, IS_BUCKET, Page, View, bucket_place, damaged, u16_at, u64_at,
@@ -37,7 +35,6 @@ pub(super) fn copy(root: &Root, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         }
         let page = view.page(id)?;
         piece.append(id * size, page.bytes);
-        mutant!(SendUnchecked, continue);
         // Verify after copying, so that corruption that occurs during the copy is detected too.
         if id + page.pages() != end {
             return Err(damaged(id, "its header has the wrong number of pages"));

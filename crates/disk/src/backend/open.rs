@@ -5,8 +5,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use etch_mutant::mutant;
-
 use super::Bucket;
 use super::bolt::{Bolt, Writer};
 use super::checksum::{SUM, TRAILER, write_trailer};
@@ -86,9 +84,8 @@ impl Bolt {
         // of the file. The file is extended below, so that all pages under the high-water mark are
         // readable.
         let map = file.map(file_len.min(meta.len()))?;
-        let mut is_checked = options.checks != Checks::Off;
+        let is_checked = options.checks != Checks::Off;
         let shared = SharedFile::new(&file, is_checked);
-        mutant!(StartUnchecked, is_checked = false);
         let view = View::new(&*map, &meta, Paging::Wait, is_checked);
         let tolerated = (options.checks == Checks::KeepDamagedValues).then_some(&shared.findings);
         let reached = walk(view, &meta, tolerated, rows).map_err(|e| in_file(e, path))?;
@@ -122,7 +119,6 @@ pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
 /// last meta page only in the page cache. That page must be durable before the next commit
 /// overwrites pages of the previous root. The root's other pages were synced before the meta page.
 fn sync_root(file: &dyn File, meta: &Meta) -> io::Result<()> {
-    mutant!(UnsyncedRootAtStart, return Ok(()));
     let page_size = meta.page_size as u64;
     let at = meta.txid % 2 * page_size;
     rewrite(file, at..at + page_size)?;
@@ -144,9 +140,7 @@ fn create(disk: &dyn Disk, path: &Path, options: &Options) -> io::Result<Arc<dyn
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let fresh = path.with_file_name(name);
-    let mut is_left_over = disk.exists(&fresh)?;
-    mutant!(LeftoverFileKept, is_left_over = false);
-    if is_left_over {
+    if disk.exists(&fresh)? {
         disk.remove(&fresh)?;
     }
     let file = disk.open(&fresh, Open::Create)?;

@@ -3,8 +3,6 @@
 use std::io;
 use std::sync::Arc;
 
-use etch_mutant::mutant;
-
 use super::Bucket;
 use super::cursor::{Cursor, Position};
 use super::damage::{Damage, Findings};
@@ -203,9 +201,7 @@ impl Snapshot {
     }
 
     fn view(&self) -> View<'_> {
-        let mut is_checked = self.root.shared.is_checked;
-        mutant!(ReadUnchecked, is_checked = false);
-        View::new(&*self.root.map, &self.root.meta, self.paging, is_checked)
+        View::new(&*self.root.map, &self.root.meta, self.paging, self.root.shared.is_checked)
             .with_nodes(&self.root.census)
     }
 

@@ -8,8 +8,6 @@
 
 use std::io;
 
-use etch_mutant::mutant;
-
 use super::checksum::{SUM, TRAILER, Trailer};
 use super::damage::{Damage, Findings};
 use super::output::{Item, OVERHEAD, Output, node_size};
@@ -471,8 +469,7 @@ impl<'a> Merge<'a, '_, '_> {
         range: std::ops::Range<usize>,
         to: &mut Vec<Item<'a>>,
     ) -> io::Result<()> {
-        let mut trailer = Trailer::of(page);
-        mutant!(CommitUnchecked, trailer = None);
+        let trailer = Trailer::of(page);
         for i in range {
             let entry = match self.findings.note(self.view.require.row(page, i)) {
                 Err(e) if Damage::of(&e).is_some_and(|damage| damage.row.is_some()) => {

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use crc32c::crc32c;
 use etch_api::pb::raftpb::Snapshot;
 use etch_api::pb::{snappb, walpb};
-use etch_mutant::mutant;
 use prost::Message;
 
 use crate::fs::{Disk, Open, read_all};
@@ -126,7 +125,6 @@ impl Snapshotter {
             }
             let file = self.disk.open(&tmp, Open::Create)?;
             file.write_at(&bytes, 0)?;
-            mutant!(UnsyncedSnapshotFile, return self.disk.rename(&tmp, &path));
             file.sync()?;
             self.disk.rename(&tmp, &path)?;
             self.disk.sync_dir(&self.dir)

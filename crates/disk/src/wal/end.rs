@@ -3,8 +3,6 @@
 
 use std::path::{Path, PathBuf};
 
-use etch_mutant::mutant;
-
 use super::window::{self, WINDOW};
 use super::{OpenSegment, PAGE, Torn, WalError, in_file, segment};
 use crate::fs::{Disk, Open, rewrite};
@@ -30,7 +28,6 @@ pub(super) fn sync_end(
     durable: u64,
     end: &End,
 ) -> Result<(), WalError> {
-    mutant!(UnsyncedLogAtStart, return Ok(()));
     // The failed sync may have been that of an earlier cut, whose zeros end where its copy ends.
     let copy = disk.open(&copy_path(tail), Open::Read);
     let zeros_end = copy.and_then(|copy| copy.len()).unwrap_or(0).min(end.len);
@@ -50,7 +47,6 @@ pub(super) fn cut(
     tail: &OpenSegment,
     end: &End,
 ) -> Result<(), WalError> {
-    mutant!(TornTailKept, return Ok(()));
     if end.torn.is_none() {
         return Ok(());
     }

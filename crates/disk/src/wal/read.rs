@@ -58,7 +58,8 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
         };
     };
     let next = at + FRAME + len + pad;
-    if let Some(found) = body.get(..len + pad).and_then(|b| good(&b[..len], crc)) {
+    let record = body.get(..len + pad).map(|padded| &padded[..len]);
+    if let Some(found) = record.and_then(|record| good(record, crc)) {
         return found.into_step(next);
     }
     // A header never spans sectors, so it cannot be torn. If a valid record of a different length
@@ -66,26 +67,18 @@ pub fn step(bytes: &[u8], at: usize, crc: Option<u32>, last: bool) -> Step<'_> {
     if whole(body, crc).is_some_and(|raw| raw.len != len) {
         return Step::Corrupt("a frame header states a wrong length");
     }
-    match body.get(..len) {
-        None => {
-            mutant!(ShortRecordIsFatal, return Step::Corrupt(PAST_THE_END));
-            torn(last, PAST_THE_END)
-        }
-        Some(_) if body.len() < len + pad => torn(last, PAST_THE_END),
-        Some(record) if misses_sector(record, at + FRAME) => {
-            let mut step = torn(last, MISSING_SECTOR);
-            mutant!(TornRecordIsFatal, step = Step::Corrupt(MISSING_SECTOR));
-            mutant!(TornRecordAccepted, step = unverified(record, next).unwrap_or(step));
-            step
-        }
-        Some(_) => Step::Corrupt("a record's checksum is wrong"),
+    let Some(record) = record else { return torn(last, PAST_THE_END) };
+    if !misses_sector(record, at + FRAME) {
+        return Step::Corrupt("a record's checksum is wrong");
     }
-}
-
-/// Parses a record without verifying its checksum. Only used to inject the `TornRecordAccepted`
-/// bug.
-fn unverified(record: &[u8], next: usize) -> Option<Step<'_>> {
-    record::parse(record).map(|raw| CheckedRecord { crc: raw.crc, raw }.into_step(next))
+    mutant!(TornRecordIsFatal, return Step::Corrupt(MISSING_SECTOR));
+    mutant!(
+        TornRecordAccepted,
+        if let Some(raw) = record::parse(record) {
+            return CheckedRecord { crc: raw.crc, raw }.into_step(next);
+        }
+    );
+    torn(last, MISSING_SECTOR)
 }
 
 fn torn(last: bool, what: &'static str) -> Step<'static> {

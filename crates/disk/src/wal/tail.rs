@@ -11,7 +11,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use etch_api::pb::raftpb::Entry;
-use etch_mutant::mutant;
 
 use super::read::Step;
 use super::segment::{SegmentName, segments};
@@ -200,7 +199,6 @@ impl Tail {
                 self.pending.truncate(before);
                 if entry.index() >= self.next {
                     self.pending.push_back(entry);
-                    mutant!(UncommittedEntryArchived, self.settle(end));
                 }
             }
             RecordKind::State => {

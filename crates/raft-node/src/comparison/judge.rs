@@ -9,8 +9,6 @@
 
 use std::collections::BTreeMap;
 
-use etch_mutant::mutant;
-
 use super::{Compared, ComparisonResponse, Copied, Part};
 
 /// Rounds in a row in which all other voters must agree against a member before it replaces its
@@ -62,7 +60,6 @@ pub struct Round {
 impl Compared {
     /// Whether the voter has this member's keys.
     fn is_equal(&self) -> bool {
-        mutant!(LeasesOutvote, return self.parts.iter().all(|part| *part == Part::Members));
         !self.parts.contains(&Part::Keys)
     }
 
@@ -100,14 +97,12 @@ impl Round {
     }
 
     fn is_witness(&self, id: u64) -> bool {
-        mutant!(CopyIsWitness, return true);
         self.answers.get(&id).is_some_and(|answer| answer.copied.is_none() && !answer.is_outvoted)
     }
 
     /// Whether voter `id` can verify our data: the voter is neither outvoted nor an unverified
     /// copy, and our data did not come from that voter, directly or through another member.
     fn is_independent(&self, id: u64) -> bool {
-        mutant!(SenderConfirmsCopy, return true);
         let senders = self.copied.iter().flat_map(|copied| &copied.senders);
         let earlier = senders.filter_map(|sender| self.answers.get(sender)?.copied.as_ref());
         self.is_witness(id) && !self.copied.iter().chain(earlier).any(|c| c.may_be_from(id))
@@ -150,7 +145,6 @@ impl Round {
         if self.is_unanimous(Compared::is_equal) || own + equal > half {
             Verdict::Confirmed
         } else if against > half {
-            mutant!(MajorityReplaces, return Verdict::Refuted);
             if against == self.others() { Verdict::Refuted } else { Verdict::Outvoted }
         } else if differs {
             Verdict::Disputed
@@ -158,7 +152,6 @@ impl Round {
             // One matching voter is enough for a learner, so the other voters need not run HashKV.
             Verdict::Confirmed
         } else {
-            mutant!(SilencePasses, return Verdict::Confirmed);
             Verdict::Unknown
         }
     }
@@ -281,7 +274,6 @@ impl Judge {
             }
             Verdict::Unknown | Verdict::Confirmed => {}
             verdict => {
-                mutant!(DisputeRefusesClients, self.is_outvoted = true);
                 self.is_outvoted |= verdict >= Verdict::Outvoted;
                 self.doubt = self.describe(verdict);
             }
@@ -356,7 +348,6 @@ impl Judge {
     /// Returns the reason why this learner must not be promoted yet, if any. `copied` is set if the
     /// learner's data is an unverified snapshot.
     pub fn objection(&self, copied: Option<&Copied>) -> Option<String> {
-        mutant!(CopyVotesUncompared, return None);
         if self.is_in_doubt() || self.has_copied_other_users {
             return self
                 .difference()

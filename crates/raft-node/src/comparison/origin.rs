@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use etch_disk::fs::{Disk, Open, read_all};
-use etch_mutant::mutant;
 use serde::{Deserialize, Serialize};
 
 /// The name of the file in `member/` that marks the data as an unverified snapshot.
@@ -50,11 +49,10 @@ impl Origin {
     /// Loads the `copied` marker file from `dir`, the `member` directory.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Arc<Self>> {
         let path = dir.join(COPIED);
-        let mut copied = disk.exists(&path)?.then(|| {
+        let copied = disk.exists(&path)?.then(|| {
             let text = disk.open(&path, Open::Read).and_then(|file| read_all(file.as_ref()));
             serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default()
         });
-        mutant!(CopyForgotten, copied = None);
         let copied = Mutex::new(copied);
         Ok(Arc::new(Self { disk, dir: dir.into(), copied, file: Mutex::default() }))
     }

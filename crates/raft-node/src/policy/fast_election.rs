@@ -6,8 +6,6 @@
 //! it last heard from a majority. So the winner of a fast election extends leases for longer, and
 //! only candidates that will do so get an early vote.
 
-use etch_mutant::mutant;
-
 /// The schedule of this member's campaigns, and their consequence for leases.
 #[derive(Debug)]
 pub struct FastElection {
@@ -103,7 +101,6 @@ impl FastElection {
 
     /// The time that a new leader adds to all leases: an election timeout as in etcd, and more after a fast election.
     pub fn lease_extension_ms(&self, now_ms: u64) -> u64 {
-        mutant!(SuccessorAddsNoTime, return 0);
         self.old_leader_until_ms.saturating_sub(now_ms).max(self.election_ms)
     }
 }

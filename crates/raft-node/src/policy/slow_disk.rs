@@ -80,7 +80,6 @@ impl SlowDisk {
     /// Whether a write has taken longer than the request timeout. The member then sends nothing, as if it had crashed.
     pub fn hangs(&self, now_ms: u64) -> bool {
         mutant!(HungLeader, return false);
-        mutant!(SlowSyncBreaksElections, return self.write_age_ms(now_ms) > self.election_ms);
         self.write_age_ms(now_ms) > self.request_timeout_ms
     }
 
@@ -88,7 +87,6 @@ impl SlowDisk {
     /// it is durable, so the timer must not run during this member's WAL write. The timer then
     /// stays paused for the same duration again, to let the other members write their votes.
     pub fn pauses_election(&self, now_ms: u64, term: u64) -> bool {
-        mutant!(SlowSyncBreaksElections, return false);
         // A write that exceeded the request timeout was a hang, and does not predict other writes.
         let is_typical = self.last_write_ms <= self.request_timeout_ms;
         let writes = if self.yielded_term == Some(term) { SPLIT_VOTE_PAUSE_WRITES } else { 1 };

@@ -136,9 +136,8 @@ impl<T: Caller> Node<T> {
                 }
             }
             (Message::Propose { time_ms, bound_to, entries }, Some(feed)) => {
-                let mut undelayed_arrival_ms = feed.transit.undelayed_arrival_ms(time_ms, now_ms);
+                let undelayed_arrival_ms = feed.transit.undelayed_arrival_ms(time_ms, now_ms);
                 let us = self.config.id;
-                mutant!(LateReplicaProposal, undelayed_arrival_ms = now_ms);
                 let transfer_ms = feed.transit.transfer_ms(undelayed_arrival_ms, now_ms);
                 let arrival = Arrival { link: Some(link), undelayed_arrival_ms, transfer_ms };
                 feed.unconfirmed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
@@ -183,8 +182,7 @@ impl<T: Caller> Node<T> {
             None if self.installing.is_some() => return Err(without_entry),
             None => self.raft.log().term_of(index).ok_or(without_entry)?,
         };
-        let mut hashes = entry.as_ref().map(hash).zip(resume.hash);
-        mutant!(ResumedByIndexAndTerm, hashes = None);
+        let hashes = entry.as_ref().map(hash).zip(resume.hash);
         if term != resume.term || hashes.is_some_and(|(ours, theirs)| ours != Some(theirs)) {
             return Err(End::OtherHistory);
         }

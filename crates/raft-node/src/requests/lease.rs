@@ -83,9 +83,7 @@ impl Frontend<'_> {
         });
         // Read the window before the lease, so that an open window vouches for the lease's state.
         let is_in_window = now_ms < self.view.renewal_window_end_ms();
-        let mut is_current_leader = is_confirmed || self.view.is_sole_leader();
-        mutant!(RenewalWindowForAnyLease, is_current_leader |= is_in_window);
-        mutant!(DeposedLeaderRenews, is_current_leader = true);
+        let is_current_leader = is_confirmed || self.view.is_sole_leader();
         if !self.is_leader() {
             return LeaseStep::AskLeader;
         }

@@ -7,7 +7,6 @@ use etch_api::Error;
 use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
 };
-use etch_mutant::mutant;
 
 use super::view::Access::{Read, Write};
 use super::{View, Who};
@@ -31,9 +30,7 @@ impl View {
     /// smallest key.
     pub fn check_watch(&self, who: Who<'_>, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
         let key = if key.is_empty() { b"\0" } else { key };
-        let mut end = range_end;
-        mutant!(OpenWatchUnchecked, end = if end == b"\0" { b"" } else { end });
-        self.check(who, Read, key, end)
+        self.check(who, Read, key, range_end)
     }
 
     /// Checks a put. Attaching a key to a lease needs the permission to revoke that lease.
@@ -112,15 +109,9 @@ impl View {
     ) -> Result<(), Error> {
         match &op.request {
             Some(Request::RequestRange(range)) => self.check_range(who, range),
-            Some(Request::RequestPut(put)) => {
-                mutant!(TxnPutUnchecked, return self.check(who, Write, &put.key, b""));
-                self.check_put_with(who, put, check_lease)
-            }
+            Some(Request::RequestPut(put)) => self.check_put_with(who, put, check_lease),
             Some(Request::RequestDeleteRange(delete)) => self.check_delete(who, delete),
-            Some(Request::RequestTxn(txn)) => {
-                mutant!(NestedTxnUnchecked, return Ok(()));
-                self.check_txn_with(who, txn, check_lease)
-            }
+            Some(Request::RequestTxn(txn)) => self.check_txn_with(who, txn, check_lease),
             None => Ok(()),
         }
     }
@@ -142,7 +133,6 @@ impl View {
         lessor: &Lessor,
         lease: i64,
     ) -> Result<(), Error> {
-        mutant!(LeaseKeysUnchecked, return Ok(()));
         self.check_lease(who, Read, lessor, lease)
     }
 

@@ -86,11 +86,12 @@ impl Auth {
     /// has a new password.
     pub(crate) fn replace(&self, mut view: View) {
         let before = self.view();
-        if before.users.is_empty() {
-            mutant!(PermissionsNotLoaded, view.keep_permissions(&before));
-        } else {
-            mutant!(StalePermissions, view.keep_permissions(&before));
-        }
+        mutant!(
+            PermissionsNotLoaded,
+            if before.users.is_empty() {
+                view.keep_permissions(&before);
+            }
+        );
         view.recognize_users(&before);
         self.tokens.switch(view.is_enabled());
         self.tokens.drop_users(|name| {

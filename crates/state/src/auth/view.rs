@@ -15,7 +15,6 @@ use etch_api::committed::{self, shown};
 use etch_api::pb::authpb;
 use etch_api::pb::authpb::permission::Type;
 use etch_disk::backend::{Batch, Bucket, Snapshot};
-use etch_mutant::mutant;
 use prost::Message;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
@@ -199,7 +198,6 @@ impl View {
     /// permissions are ignored, because they depend on an unstable sort in etcd. The auth revision
     /// counts only while authentication is enabled.
     pub(crate) fn digest(&self) -> u64 {
-        mutant!(DigestWithoutUsers, return 0);
         self.rows_hash.wrapping_add(self.revision_hash().unwrap_or(0))
     }
 

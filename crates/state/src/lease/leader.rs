@@ -190,9 +190,7 @@ impl Lessor {
             return Err(why);
         };
         lease.deadline.update(&self.epoch, |deadline| {
-            let mut is_expired = deadline <= self.expiry_time(now_ms);
-            mutant!(ExpiredLeaseRenewed, is_expired = false);
-            if is_expired {
+            if deadline <= self.expiry_time(now_ms) {
                 return Err(RenewError::Expired);
             }
             // The caller's clock may be a little behind that of an earlier renewal.

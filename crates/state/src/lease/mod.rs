@@ -278,7 +278,6 @@ impl Lessor {
 
     /// The hash of all leases, for the state digest.
     pub(crate) fn digest(&self) -> u64 {
-        mutant!(DigestWithoutLeases, return 0);
         self.table.digest()
     }
 

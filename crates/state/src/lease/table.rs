@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
-use etch_mutant::mutant;
 
 use super::deadline::Deadline;
 use crate::row_hash::hash_row;
@@ -51,9 +50,8 @@ impl Lease {
 
     /// Whether an applied or pending checkpoint would make a later leader shorten the lease.
     pub(super) fn is_checkpointed(&self) -> bool {
-        let mut pending_checkpoints = self.pending_checkpoints.load(Ordering::SeqCst) > 0;
-        mutant!(RenewalIgnoresCheckpoint, pending_checkpoints = false);
-        pending_checkpoints || self.remaining.load(Ordering::Acquire) > 0
+        self.pending_checkpoints.load(Ordering::SeqCst) > 0
+            || self.remaining.load(Ordering::Acquire) > 0
     }
 
     /// Records that a pending checkpoint was applied or dropped.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use etch_api::Error;
 use etch_disk::backend::Bucket;
-use etch_mutant::mutant;
 
 use super::index::Walked;
 use super::read::{IsCanceled, Pinned, ReadError, Reading, View as _};
@@ -70,8 +69,7 @@ impl Hasher {
     /// any key.
     pub fn finish(self, current_revision: i64, keeps_key: bool) -> HashKv {
         let Self { crc: hash, compacted: compact_revision, to: hash_revision } = self;
-        let mut is_comparable = compact_revision <= 0 || keeps_key;
-        mutant!(EmptyHashCompared, is_comparable = true);
+        let is_comparable = compact_revision <= 0 || keeps_key;
         HashKv { hash, compact_revision, hash_revision, current_revision, is_comparable }
     }
 }

@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use etch_mutant::mutant;
-
 use crate::sync::{AtomicI64, Mutex, MutexGuard};
 
 /// The revisions that running reads need.
@@ -50,8 +48,7 @@ impl Holds {
     pub fn try_raise_floor(&self, to: i64) -> bool {
         let counts = self.counts();
         let floor = self.floor.load(Ordering::Acquire);
-        let mut is_free = to <= floor || counts.range(floor..to).next().is_none();
-        mutant!(ReadRestartsForever, is_free = true);
+        let is_free = to <= floor || counts.range(floor..to).next().is_none();
         if is_free {
             self.set_floor(to.max(floor));
         }

@@ -59,7 +59,6 @@ impl CompactionMarks {
     /// The store's revision, given that of its last row. An interrupted compaction may have removed the newest rows,
     /// but the revision must not fall (upstream 17780).
     pub fn newest(self, last: i64) -> i64 {
-        mutant!(RevisionFalls, return last);
         last.max(self.finished.unwrap_or(0)).max(self.scheduled.unwrap_or(0))
     }
 }
@@ -225,8 +224,7 @@ impl Writer {
     ///
     /// A running read finds the same data at its revision in both files, or finds that the revision is compacted.
     pub(crate) fn replace(&mut self, content: Content, at_once: impl FnOnce()) -> Replaced {
-        let mut old_state = std::mem::replace(&mut self.state, content.state());
-        mutant!(OldTailAfterInstall, self.state.pending = std::mem::take(&mut old_state.pending));
+        let old_state = std::mem::replace(&mut self.state, content.state());
         let store = &self.store;
         let mut index = store.index.write().expect("a thread panicked with the index locked");
         let mut recent = store.recent_mut();

@@ -5,7 +5,6 @@ use std::io;
 use std::ops::ControlFlow;
 
 use etch_disk::backend::{AT_ONCE, Bucket, Damage, DamagedRow, Paging, Revisions, Snapshot};
-use etch_mutant::mutant;
 
 use super::Revision;
 use super::revision::REVISION_LEN;
@@ -46,7 +45,6 @@ impl Tree {
     /// Reports damage that the backend cannot detect itself, such as a missing row, to the backend.
     /// Other errors are ignored.
     pub fn report(&self, error: &io::Error) {
-        mutant!(MissingRowIgnored, return);
         if let Some(damage) = Damage::of(error).filter(|damage| damage.page == 0) {
             self.0.report(damage.clone());
         }

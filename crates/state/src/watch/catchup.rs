@@ -175,10 +175,7 @@ impl StreamState {
             None => Step::Synced,
         });
         match step {
-            Ok(Step::Synced) => {
-                mutant!(DuplicateEvents, self.watcher_mut(at).next -= 1);
-                self.add_synced(at, subscription);
-            }
+            Ok(Step::Synced) => self.add_synced(at, subscription),
             _ => self.release(subscription),
         }
         step

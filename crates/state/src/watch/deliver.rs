@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::KeyRange;
-use etch_mutant::mutant;
 
 use super::message::{EventBatch, OutMessage, fragments};
 use super::queue::recycle;
@@ -229,7 +228,6 @@ impl StreamState {
                 let watcher = self.watcher_mut(at);
                 watcher.synced = None;
                 watcher.next = watcher.next.max(gap.from);
-                mutant!(SnapshotRewindsWatches, watcher.next = watcher.start);
                 self.defer(at);
             }
         }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use etch_api::wire;
-use etch_mutant::mutant;
 
 use super::Deferred;
 
@@ -146,8 +145,7 @@ pub(super) fn fragments(
             _ => parts.push(Part { span: at..at + 1, count: 1, len }),
         }
     }
-    let mut count = parts.len();
-    mutant!(UnmarkedFragments, count = 0);
+    let count = parts.len();
     out.extend(parts.into_iter().zip(1..).map(|(part, number)| OutMessage {
         fragment: number < count,
         events: Some(Arc::new(whole.part(part))),

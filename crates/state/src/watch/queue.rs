@@ -5,8 +5,6 @@ use std::collections::VecDeque;
 use std::mem;
 use std::sync::{Arc, PoisonError};
 
-use etch_mutant::mutant;
-
 use super::Wake;
 use super::pins::{Copies, Pins};
 use crate::mvcc::Event;
@@ -68,8 +66,7 @@ impl Doorbell {
     /// caller must call again after it has given the thread's other work a turn.
     pub fn take_ready(&self, into: &mut Vec<u64>) -> bool {
         let mut ready = lock(&self.ready);
-        let mut count = ready.len().min(STREAMS_PER_WAKE);
-        mutant!(AllStreamsWokenAtOnce, count = ready.len());
+        let count = ready.len().min(STREAMS_PER_WAKE);
         into.extend(ready.drain(..count));
         !ready.is_empty()
     }

@@ -505,7 +505,6 @@ impl StreamState {
 
     /// Answers a create request that fails: there is no watcher.
     pub fn refuse(&mut self, reason: String, source: &dyn HistorySource) -> Option<i64> {
-        mutant!(FailedWatchCancelsZero, self.cancel(0, source));
         self.control.push(OutMessage {
             revision: source.revision(),
             watch_id: NO_WATCHER,

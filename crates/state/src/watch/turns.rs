@@ -13,8 +13,6 @@
 
 use std::collections::BTreeMap;
 
-use etch_mutant::mutant;
-
 /// The most streams that are woken in one round.
 const STREAMS_PER_ROUND: usize = 32;
 
@@ -66,10 +64,6 @@ impl CatchUpQueue {
     /// caller must [`charge`](Self::charge) the step. Otherwise the stream keeps its place, and a
     /// later round wakes it.
     pub fn take_turn(&mut self, stream: u64) -> bool {
-        mutant!(CatchUpWithoutTurns, {
-            self.leave(stream);
-            return true;
-        });
         let Some(&ticket) = self.tickets.get(&stream) else { return false };
         if self.spent >= self.slice || self.waiting.contains_key(&ticket) {
             self.waiting.insert(ticket, stream);

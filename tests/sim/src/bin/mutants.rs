@@ -1,6 +1,6 @@
 //! Switches on one mutant after the other, and checks that the simulator finds it: the first part of `cargo xtask
-//! mutants`. It also lists the mutants that are left to tests. Not here: the list of all mutants
-//! (`etch_mutant`), and running those tests (`xtask`).
+//! mutants`. It also lists the mutants that need other worlds than the default ones. Not here: the list of all mutants
+//! (`etch_mutant`), and running those worlds (`xtask`).
 
 #![forbid(unsafe_code)]
 
@@ -26,131 +26,37 @@ not seen, or if the canary is not seen by every seed.
   --seeds N    how many seeds at the most for a bug (300)
   --least N    how many at the least (6)
   --ms MS      virtual time of load and faults in each world (15000)
-  --tests      print the bugs that are left to tests: name, package, filter
+  --tests      print each bug that needs other worlds, and the test that runs them
 ";
 
-/// Mutants that the simulator finds rarely or never, each with the package and the filter of a test that must fail.
-const BY_TESTS: &[(Mutant, &str, &str)] = &[
-    (Mutant::StalePermissions, "etch-state", "auth"),
-    (Mutant::LeaseKeysUnchecked, "etch-state", "auth"),
-    (Mutant::TxnPutUnchecked, "etch-state", "auth"),
-    (Mutant::OpenWatchUnchecked, "etch-state", "auth"),
-    (Mutant::NestedTxnUnchecked, "etch-state", "auth"),
-    // Simulated members, like the server, serve only after an entry of their own is applied.
-    (Mutant::ReadBeforeReplay, "etch-raft-node", "r105"),
-    // In the simulator, another check usually detects the same corruption first.
-    (Mutant::ReadUnchecked, "etch-disk", "checksums"),
-    (Mutant::StartUnchecked, "etch-disk", "checksums"),
-    (Mutant::CommitUnchecked, "etch-disk", "checksums"),
-    (Mutant::SendUnchecked, "etch-disk", "checksums"),
-    // The simulator finds these rarely.
-    (Mutant::FailedWatchCancelsZero, "etch-sim", "i14562"),
-    (Mutant::ExpiredLeaseRenewed, "etch-sim", "i20590"),
-    (Mutant::DuplicateEvents, "etch-sim", "i15248"),
-    (Mutant::UnmarkedFragments, "etch-sim", "i9291"),
-    (Mutant::EmptyHashCompared, "etch-sim", "i16047"),
-    (Mutant::DeposedLeaderRevokes, "etch-raft-node", "i15247"),
-    // Few seeds have a snapshot at the right moment, or a late response to a read.
-    (Mutant::OldTailAfterInstall, "etch-state", "i13922"),
-    (Mutant::SnapshotRewindsWatches, "etch-state", "i15271"),
-    (Mutant::ReceivedDatabaseRemoved, "etch-raft-node", "i18055"),
-    (Mutant::ReadIdReused, "etch-raft-node", "i20418"),
-    // The race of `NewLeaderReadsEarly` is too short to hit. `ReadIndexNotRetried` only delays
-    // readers.
-    (Mutant::NewLeaderReadsEarly, "etch-raft-node", "i7331"),
-    (Mutant::ReadIndexNotRetried, "etch-raft-node", "i9566"),
-    // Needs a renewal just when a leader resumes after a pause of seconds.
-    (Mutant::DeposedLeaderRenews, "etch-sim", "i12528"),
-    // These need a renewal within 300 ms after a change of leader or a revocation.
-    (Mutant::RenewalWindowTooLong, "etch-sim", "renewal_window::"),
-    (Mutant::RenewalWindowFromResponse, "etch-sim", "renewal_window::"),
-    (Mutant::RenewalWindowWithoutMajority, "etch-sim", "renewal_window::"),
-    (Mutant::RenewalWindowOutlivesTerm, "etch-sim", "renewal_window::"),
-    (Mutant::RenewalWindowBeforeApply, "etch-sim", "renewal_window::"),
-    (Mutant::RenewalWindowForAnyLease, "etch-sim", "renewal_window::"),
-    (Mutant::SuccessorAddsNoTime, "etch-sim", "renewal_window::"),
-    // These need thousands of watchers.
-    (Mutant::CatchUpWithoutTurns, "etch-sim", "a_renewal_waits_for_bounded_work"),
-    (Mutant::AllStreamsWokenAtOnce, "etch-sim", "a_renewal_waits_for_bounded_work"),
-    // These tests crash at every step.
-    (Mutant::UnsyncedDefragStep, "etch-sim", "i14685"),
-    (Mutant::LeftoverFileKept, "etch-sim", "i11613"),
-    // The zeros written after each WAL append usually overwrite a torn tail.
-    (Mutant::TornTailKept, "etch-disk", "i5230"),
-    (Mutant::ShortRecordIsFatal, "etch-sim", "i5230"),
-    (Mutant::RevisionFalls, "etch-sim", "i17780"),
-    (Mutant::UnsyncedSnapshotFile, "etch-sim", "every_sequence_of_three_operations"),
-    // This needs a member that applies entries before its own sync.
-    (Mutant::TreeAheadOfLog, "etch-raft-node", "its_file_waits_for_its_log"),
-    // Found by one seed in a thousand, or fewer.
-    (Mutant::UnsyncedLogAtStart, "etch-disk", "what_only_the_kernel_holds"),
-    (Mutant::UnsyncedRootAtStart, "etch-disk", "a_root_that_only_the_kernel_holds"),
-    (Mutant::RenewalIgnoresCheckpoint, "etch-state", "a_lease_is_not_renewed"),
-    // These need members whose data differs.
-    (Mutant::CopyIsWitness, "etch-sim", "a_wrong_member_and_its_copy"),
-    (Mutant::SenderConfirmsCopy, "etch-sim", "a_wrong_member_and_its_copy"),
-    (Mutant::CopyForgotten, "etch-sim", "a_wrong_member_and_its_copy"),
-    (Mutant::DisputeRefusesClients, "etch-sim", "a_wrong_member_and_its_copy"),
-    (Mutant::LeasesOutvote, "etch-raft-node", "comparison::"),
-    (Mutant::DigestWithoutUsers, "etch-raft-node", "comparison::"),
-    (Mutant::DigestWithoutLeases, "etch-raft-node", "comparison::"),
-    (Mutant::CopyVotesUncompared, "etch-raft-node", "comparison::"),
-    (Mutant::MajorityReplaces, "etch-raft-node", "comparison::"),
-    (Mutant::SilencePasses, "etch-raft-node", "comparison::"),
-    (Mutant::LeaderIsRight, "etch-raft-node", "blames_the_minority"),
-    // This mutant only breaks liveness, which the simulator cannot require while other faults are
-    // active.
-    (Mutant::SlowSyncBreaksElections, "etch-sim", "all_disks_are_slow"),
-    // The simulated members stall together, and this needs a leader that is behind its followers.
-    (Mutant::RevokedLeaseRenewed, "etch-raft-node", "a_renewal_waits_only"),
-    // It needs a compaction on another thread within one step of a read.
-    (Mutant::ReadRestartsForever, "etch-state", "a_read_that_has_begun_ends"),
-    // Only some worlds have replicas, and none checks the memory for them or the age of their proposals.
-    (Mutant::ReplicaReadsUnconfirmed, "etch-sim", "replicas_serve_through"),
-    (Mutant::ResumedByIndexAndTerm, "etch-raft-node", "replicas::"),
-    (Mutant::LateReplicaProposal, "etch-raft-node", "replicas::"),
-    (Mutant::UnboundedFeed, "etch-raft-node", "replicas::"),
-    // These only make callers wait for their timeout, which the simulator allows during faults.
-    (Mutant::LostProposalWaits, "etch-raft-node", "lost_proposals::"),
-    (Mutant::BoundForOldRelease, "etch-raft-node", "lost_proposals::"),
-    // Needs a call that ends between an election and the first entry of the new term.
-    (Mutant::EndedProposalRepeated, "etch-raft-node", "lost_proposals::"),
-    // The simulator finds these only in some of the worlds whose leader is often deposed.
-    (Mutant::HangUpIgnored, "etch-raft-node", "lost_proposals::"),
-    (Mutant::LostProposalOvertaken, "etch-raft-node", "lost_proposals::"),
-    (Mutant::OvertakenProposalRepeated, "etch-raft-node", "lost_proposals::"),
-    // These need the worlds with `--auto-join`.
-    (Mutant::FoundsBesideSilent, "etch-sim", "auto_join_keeps"),
-    (Mutant::OldIdTakenOver, "etch-sim", "auto_join_keeps"),
-    (Mutant::RecoversFromLaggard, "etch-cluster", "recovery_prefers_the_newer_term"),
-    (Mutant::RaiseIgnoresEarlierRestores, "etch-sim", "watches_survive_repeated"),
-    (Mutant::SilentVoterRemoved, "etch-sim", "auto_join_keeps"),
-    (Mutant::ForeignDirectoryUsed, "etch-sim", "auto_join_keeps"),
-    (Mutant::SoleVoterStartsUnchecked, "etch-sim", "auto_join_keeps"),
-    (Mutant::MovedMemberNotDialed, "etch-sim", "auto_join_keeps"),
-    (Mutant::ShortListActsAtOnce, "etch-sim", "auto_join_keeps"),
-    (Mutant::OldSelfKept, "etch-sim", "auto_join_keeps"),
-    (Mutant::SetAsideEarly, "etch-sim", "auto_join_keeps"),
-    (Mutant::DamageNotRepaired, "etch-sim", "auto_join_keeps"),
-    (Mutant::UnreadableEntrySkipped, "etch-state", "damage"),
-    (Mutant::MissingRowIgnored, "etch-state", "damage"),
-    (Mutant::LastCopyGivenUp, "etch-cluster", "damage"),
-    (Mutant::RecoversFromDamaged, "etch-cluster", "damage"),
-    // These need the worlds with an archive.
-    (Mutant::UncommittedEntryArchived, "etch-disk", "until_its_own_record_is_written"),
-    (Mutant::TimelineByClusterId, "etch-sim", "the_archive_keeps"),
-    (Mutant::BaseBeforeItsEntries, "etch-sim", "the_archive_keeps"),
-    (Mutant::ClockJumpIgnored, "etch-sim", "after_mishaps"),
-    (Mutant::PrunedByWallClock, "etch-sim", "after_mishaps"),
-    (Mutant::ForkDecidedByClock, "etch-sim", "after_mishaps"),
-    (Mutant::DescriptionDecides, "etch-sim", "after_mishaps"),
-    (Mutant::OldHoleUnnoticed, "etch-sim", "after_mishaps"),
-    (Mutant::SlowUploaderKept, "etch-sim", "after_mishaps"),
-    (Mutant::VerifiedBasePruned, "etch-sim", "the_archive_keeps"),
-    (Mutant::BaseVerifiedByItself, "etch-sim", "wrong_bases"),
-    (Mutant::BaseConfirmedByItsMember, "etch-sim", "wrong_bases"),
-    (Mutant::SuspectBaseRestored, "etch-sim", "wrong_bases"),
-    (Mutant::LogOfGoodBasePruned, "etch-sim", "wrong_bases"),
+/// Mutants that only worlds with `--auto-join`, an archive or read replicas can find. Each has a part of the name of
+/// the test in `tests/worlds.rs` that runs these worlds, and must fail with the mutant.
+const IN_OTHER_WORLDS: &[(Mutant, &str)] = &[
+    (Mutant::FoundsBesideSilent, "auto_join_keeps"),
+    (Mutant::OldIdTakenOver, "auto_join_keeps"),
+    (Mutant::SilentVoterRemoved, "auto_join_keeps"),
+    (Mutant::ForeignDirectoryUsed, "auto_join_keeps"),
+    (Mutant::SoleVoterStartsUnchecked, "auto_join_keeps"),
+    (Mutant::MovedMemberNotDialed, "auto_join_keeps"),
+    (Mutant::ShortListActsAtOnce, "auto_join_keeps"),
+    (Mutant::OldSelfKept, "auto_join_keeps"),
+    (Mutant::SetAsideEarly, "auto_join_keeps"),
+    (Mutant::DamageNotRepaired, "auto_join_keeps"),
+    (Mutant::TimelineByClusterId, "the_archive_keeps"),
+    (Mutant::BaseBeforeItsEntries, "the_archive_keeps"),
+    (Mutant::VerifiedBasePruned, "the_archive_keeps"),
+    (Mutant::ClockJumpIgnored, "after_mishaps"),
+    (Mutant::PrunedByWallClock, "after_mishaps"),
+    (Mutant::ForkDecidedByClock, "after_mishaps"),
+    (Mutant::DescriptionDecides, "after_mishaps"),
+    (Mutant::OldHoleUnnoticed, "after_mishaps"),
+    (Mutant::SlowUploaderKept, "after_mishaps"),
+    (Mutant::BaseVerifiedByItself, "wrong_bases"),
+    (Mutant::BaseConfirmedByItsMember, "wrong_bases"),
+    (Mutant::SuspectBaseRestored, "wrong_bases"),
+    (Mutant::LogOfGoodBasePruned, "wrong_bases"),
+    (Mutant::RaiseIgnoresEarlierRestores, "watches_survive_repeated"),
+    (Mutant::ReplicaReadsUnconfirmed, "replicas_serve_through"),
 ];
 
 struct Arguments {
@@ -186,8 +92,8 @@ fn main() -> ExitCode {
         }
     };
     if arguments.tests {
-        for (mutant, package, filter) in BY_TESTS {
-            println!("{} {package} {filter}", mutant.name());
+        for (mutant, test) in IN_OTHER_WORLDS {
+            println!("{} {test}", mutant.name());
         }
         return ExitCode::SUCCESS;
     }
@@ -250,7 +156,7 @@ fn one(mutant: Mutant, seed: u64, ms: u64) -> ExitCode {
 fn all(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
     let left = |mutant: &&Mutant| {
-        !mutant.is_race() && !BY_TESTS.iter().any(|(other, ..)| other == *mutant)
+        !mutant.is_race() && !IN_OTHER_WORLDS.iter().any(|(other, _)| other == *mutant)
     };
     let todo: Vec<Mutant> = match arguments.only {
         Some(mutant) => vec![mutant],
