@@ -321,9 +321,7 @@ pub(super) fn send(
         "invariant I9: a watcher gets revision {} too late, or twice",
         batch.last
     );
-    if watcher.progress.is_some() {
-        watcher.progress = Some(false);
-    }
+    watcher.periodic.note_event();
     watcher.resumes_at = batch.last + 1;
     let watch_id = watcher.id;
     let fragment = watcher.shape.fragment;

@@ -34,6 +34,7 @@ mod hub;
 mod message;
 mod permission;
 mod pins;
+mod progress;
 mod queue;
 mod ranges;
 mod source;

@@ -1,5 +1,5 @@
-//! One gRPC watch stream: its watchers, the client's requests, progress, and the order of
-//! responses. Owned by the network thread of its connection.
+//! One gRPC watch stream: its watchers, the client's requests, and the order of responses. Owned by
+//! the network thread of its connection. Not here: progress notifications (`progress`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -13,6 +13,7 @@ use etch_api::{Error, KeyRange, Status};
 use etch_mutant::mutant;
 
 use super::hub::Hub;
+use super::progress::{Periodic, Progress};
 use super::queue::{CHUNKS, Delivery, Doorbell, Gap, Queue, QueueBound};
 use super::{HistorySource, OutMessage};
 use crate::mvcc::{Budget, Event, EventFilter};
@@ -95,9 +96,7 @@ pub(super) struct Watcher {
     /// If the watcher is synced: its subscription's number, and its position in that subscription's
     /// watcher list.
     pub synced: Option<(u32, u32)>,
-    /// `None` unless the watcher wants periodic progress notifications. `Some(true)` if it got no
-    /// event in this interval, so that a notification is due at the next tick.
-    pub progress: Option<bool>,
+    pub periodic: Periodic,
 }
 
 /// A key range that this stream has registered with the hub, and the watchers that get live events through it.
@@ -151,20 +150,7 @@ pub struct StreamState {
     /// See [`StreamState::set_has_unsent`].
     has_unsent: bool,
     control: Vec<OutMessage>,
-    /// Progress requests of the client that were not answered yet.
-    manual: u32,
-    /// The store's revision at the first poll after the newest progress request. The client may
-    /// have read at that revision, so the answer waits until the hub has reached it.
-    requested_at: Option<i64>,
-    /// Watchers whose progress notification is due.
-    due: BTreeSet<i64>,
-    /// The compacted revision at the last call of [`StreamState::notify_passed_watchers`].
-    compacted: i64,
-    /// The compacted revision at the last call of [`StreamState::notify_quiet_watchers`].
-    quiet_notified_at: Option<i64>,
-    next_tick: u64,
-    /// How many watchers want periodic progress.
-    notifying: usize,
+    pub(super) progress: Progress,
 }
 
 impl StreamState {
@@ -183,7 +169,7 @@ impl StreamState {
             slot: hub.add_stream(Arc::clone(&queue)),
             hub: Arc::clone(hub),
             queue,
-            next_tick: now_ms + config.progress_interval_ms,
+            progress: Progress::new(now_ms + config.progress_interval_ms),
             config,
             watchers: Vec::new(),
             free: Vec::new(),
@@ -202,12 +188,6 @@ impl StreamState {
             eager_left: None,
             has_unsent: false,
             control: Vec::new(),
-            manual: 0,
-            requested_at: None,
-            due: BTreeSet::new(),
-            compacted: 0,
-            quiet_notified_at: None,
-            notifying: 0,
         }
     }
 
@@ -257,7 +237,7 @@ impl StreamState {
             resumes_at: request.start_revision,
             notified: 0,
             synced: None,
-            progress: request.progress_notify.then_some(true),
+            periodic: if request.progress_notify { Periodic::Quiet } else { Periodic::Off },
         };
         let revision = self.place(watcher, source);
         self.control.push(OutMessage {
@@ -291,63 +271,6 @@ impl StreamState {
                 ..OutMessage::default()
             });
         }
-    }
-
-    /// A client's request for progress. It is answered once all watchers are synced; not at all if there
-    /// are none, or if one still waits for its first revision to come.
-    pub fn request_progress(&mut self) {
-        self.manual = self.manual.saturating_add(1);
-        self.requested_at = None;
-    }
-
-    /// Advances the time, which makes periodic progress notifications due.
-    pub fn tick(&mut self, now_ms: u64) {
-        if now_ms < self.next_tick {
-            return;
-        }
-        self.next_tick = now_ms + self.config.progress_interval_ms;
-        for (&id, &at) in &self.ids {
-            let watcher = self.watchers[at as usize].as_mut().expect("an id leads to a watcher");
-            if watcher.progress == Some(true) {
-                self.due.insert(id);
-            }
-            watcher.progress = watcher.progress.map(|_| true);
-        }
-    }
-
-    /// Before the stream is closed: makes a progress notification due for each watcher whose client would resume at a
-    /// compacted revision, although it has missed nothing. Watchers that have not asked for progress notifications
-    /// are included only if `includes_all` is true. A further call has an effect only after another compaction.
-    pub fn notify_quiet_watchers(&mut self, compacted: i64, includes_all: bool) {
-        if self.quiet_notified_at.replace(compacted) == Some(compacted) {
-            return;
-        }
-        self.make_due(|watcher| {
-            watcher.resumes_at < compacted && (includes_all || watcher.progress.is_some())
-        });
-    }
-
-    /// Makes a progress notification due for each watcher that has asked for notifications, and whose client would
-    /// resume below the revision `compacted`. A further call has an effect only after another compaction.
-    pub fn notify_passed_watchers(&mut self, compacted: i64) {
-        if std::mem::replace(&mut self.compacted, compacted) != compacted && self.notifying > 0 {
-            // Some clients resume at the revision of a notification, not after it.
-            self.make_due(|watcher| {
-                watcher.progress.is_some() && watcher.resumes_at.max(watcher.notified) < compacted
-            });
-        }
-    }
-
-    fn make_due(&mut self, is_due: impl Fn(&Watcher) -> bool) {
-        let due = self.ids.iter().filter(|(_, at)| is_due(self.watcher(**at)));
-        let due: Vec<i64> = due.map(|(id, _)| *id).collect();
-        self.due.extend(due);
-    }
-
-    /// Returns the time at which [`tick`](Self::tick) should be called next, or `None` if no watcher wants periodic
-    /// progress notifications.
-    pub fn next_tick(&self) -> Option<u64> {
-        (self.notifying > 0).then_some(self.next_tick)
     }
 
     /// The number of `created` and `canceled` responses that wait for [`poll`](Self::poll). The
@@ -398,15 +321,13 @@ impl StreamState {
     ) -> io::Result<bool> {
         out.append(&mut self.control);
         self.eager_left = self.eager_bytes;
-        if self.manual > 0 {
-            self.requested_at.get_or_insert_with(|| source.revision());
-        }
+        self.progress.begin_poll(source);
         let mut left = budget.max(1);
         let horizon = self.drain(source, &mut left, out)?;
         if may_catch_up && horizon.is_some() {
             self.catch_up(source, &mut left, out)?;
         }
-        let waits = self.progress(horizon, out);
+        let waits = self.send_progress(horizon, out);
         Ok(horizon.is_none() || waits && !self.is_behind())
     }
 
@@ -436,70 +357,6 @@ impl StreamState {
                 // All events up to `delivered` have been sent too.
                 return Ok(Some(horizon.max(self.delivered)));
             }
-        }
-    }
-
-    /// Sends the progress notifications that are ready, and returns whether others must wait.
-    fn progress(&mut self, horizon: Option<i64>, out: &mut Vec<OutMessage>) -> bool {
-        if self.manual == 0 && self.due.is_empty() {
-            return false;
-        }
-        let Some(revision) = horizon else {
-            return true;
-        };
-        let notice = |watch_id| OutMessage { revision, watch_id, ..OutMessage::default() };
-        for id in std::mem::take(&mut self.due) {
-            let Some(&at) = self.ids.get(&id) else { continue };
-            match self.readiness(at, revision) {
-                Readiness::Ready if revision >= self.compacted => {
-                    self.watcher_mut(at).notified = revision;
-                    out.push(notice(id));
-                }
-                // A compaction is published just before the hub reaches its revision.
-                Readiness::Ready | Readiness::Shortly => _ = self.due.insert(id),
-                Readiness::Behind | Readiness::Future => {}
-            }
-        }
-        let mut worst = Readiness::Ready;
-        if self.manual > 0 {
-            if self.requested_at.is_some_and(|requested_at| revision < requested_at) {
-                return true;
-            }
-            // Each poll comes here until all watchers have caught up, and must not visit them all.
-            let mut is_behind = self.is_behind();
-            mutant!(ProgressBeforeEvents, is_behind = false);
-            worst = if is_behind {
-                Readiness::Behind
-            } else {
-                let all = self.ids.values().map(|&at| self.readiness(at, revision));
-                all.max().unwrap_or(Readiness::Future)
-            };
-        }
-        match worst {
-            Readiness::Ready => {
-                out.extend((0..self.manual).map(|_| notice(NO_WATCHER)));
-                self.manual = 0;
-            }
-            Readiness::Shortly | Readiness::Behind => self.manual = 1,
-            Readiness::Future => self.manual = 0,
-        }
-        self.manual > 0 || !self.due.is_empty()
-    }
-
-    /// Whether a watcher is ready for a progress notification at this revision.
-    fn readiness(&self, at: u32, revision: i64) -> Readiness {
-        #[cfg(test)]
-        crate::work::note_visits(1);
-        let watcher = self.watcher(at);
-        mutant!(ProgressBeforeEvents, return Readiness::Ready);
-        if watcher.synced.is_none() {
-            Readiness::Behind
-        } else if watcher.start > revision {
-            Readiness::Future
-        } else if watcher.next > revision + 1 {
-            Readiness::Shortly
-        } else {
-            Readiness::Ready
         }
     }
 
@@ -533,7 +390,7 @@ impl StreamState {
         let start = watcher.start;
         let id = watcher.id;
         self.hub.counters().watchers.fetch_add(1, Ordering::Relaxed);
-        self.notifying += usize::from(watcher.progress.is_some());
+        self.progress.watcher_added(watcher.periodic);
         let mut live = start == 0 || start > source.revision();
         mutant!(WatchZeroReplays, live &= start != 0);
         let mut subscribes = live;
@@ -586,7 +443,7 @@ impl StreamState {
                 self.hub.left_history();
             }
         }
-        self.notifying -= usize::from(self.watcher(at).progress.is_some());
+        self.progress.watcher_removed(self.watcher(at).periodic);
         self.watchers[at as usize] = None;
         self.free.push(at);
         self.hub.counters().watchers.fetch_sub(1, Ordering::Relaxed);
@@ -597,19 +454,6 @@ impl StreamState {
         self.unsynced.push_back(at);
         self.hub.counters().slow_watchers.fetch_add(1, Ordering::Relaxed);
     }
-}
-
-/// A watcher's readiness for a progress notification, most ready first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Readiness {
-    /// All events up to the revision were sent to the watcher.
-    Ready,
-    /// The watcher has read history beyond the hub's revision, which the hub is about to reach.
-    Shortly,
-    /// The watcher is still catching up from history.
-    Behind,
-    /// The watcher's start revision is in the future.
-    Future,
 }
 
 impl Drop for StreamState {
