@@ -24,7 +24,7 @@ use etch_state::{State, offline};
 
 use super::directory::exists;
 use super::error::at;
-use super::{RecoverError, Recovered, Recovery};
+use super::{Opening, RecoverError, Recovered, Recovery};
 use crate::SaveSnapshot;
 use crate::convert::entry_to_wal;
 use crate::driver::encode;
@@ -56,7 +56,7 @@ impl Recovery {
         if let Some(why) = self.marked(disk.as_ref())? {
             return Err(RecoverError::Refused(format!("this member's data is damaged: {why}")));
         }
-        let recovered = self.open_stored(disk)?;
+        let recovered = self.load(disk, Opening::Existing)?;
         let log = &recovered.member.log;
         let term = log.term_of(log.last()).unwrap_or(0);
         let index = log.last();

@@ -8,12 +8,20 @@
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, ConfChange, ConfChangeType, Entry, EntryType};
+use etch_disk::fs::Disk;
+use etch_disk::wal::{self, Wal};
 use etch_state::State;
 use etch_state::configuration::Configuration;
 use etch_state::members::Member;
 use prost::Message as _;
 
-use super::{RecoverError, Recovery, conf_change};
+use super::directory::exists;
+use super::reopen::commit_index;
+use super::{Identity, RecoverError, Recovery, conf_change};
+use crate::comparison::{OUTVOTED, OUTVOTED_TEXT};
+
+/// Decides whether a member may be forced into a new cluster. It gets the member, and those that would be removed.
+pub(super) type ForceCheck<'a> = &'a dyn Fn(Identity, &Member, &[Member]) -> anyhow::Result<()>;
 
 /// What `--force-new-cluster` has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,11 +37,47 @@ pub struct Forced {
 }
 
 impl Recovery {
+    /// Removes all other members and commits the whole log, both in `log` and durably in `wal`. After a refusal, the
+    /// WAL is unchanged.
+    pub(super) fn force(
+        &self,
+        disk: &dyn Disk,
+        identity: Identity,
+        state: &State,
+        wal: &mut Wal,
+        log: &mut wal::Recovered,
+        may_force: ForceCheck<'_>,
+    ) -> Result<Forced, RecoverError> {
+        if exists(disk, &self.member_dir().join(OUTVOTED))? {
+            return Err(RecoverError::Refused(OUTVOTED_TEXT.into()));
+        }
+        let known_commit = commit_index(state, log);
+        let wal::Recovered { entries, hard_state, .. } = log;
+        let wal_commit = hard_state.commit();
+        let uncommitted = entries.last().map_or(0, Entry::index).saturating_sub(known_commit);
+        let (from, removed) = self.append_removals(
+            state,
+            identity.member,
+            (known_commit, hard_state.term()),
+            entries,
+        )?;
+        let us = record(identity.member, state, entries);
+        may_force(identity, &us, &removed).map_err(|e| RecoverError::Refused(e.to_string()))?;
+
+        let commit = entries.last().map_or(known_commit, Entry::index);
+        let term = entries.last().map_or(0, Entry::term).max(hard_state.term());
+        *hard_state = raftpb::HardState::of(term, hard_state.vote(), commit);
+        let changed = entries.iter().filter(|entry| entry.index() >= from).cloned().collect();
+        wal.append(&wal::Batch { entries: changed, hard_state: Some(*hard_state) })?;
+        wal.sync()?;
+        Ok(Forced { wal_commit, commit, uncommitted, removed })
+    }
+
     /// Appends the removal of all other members to `entries`, of which those up to `commit` are known to be committed.
     /// Returns the index from which `entries` differ from the WAL, and the removed members.
     ///
     /// A member whose own removal is committed cannot begin a new cluster, since a removed id is never accepted again.
-    pub(super) fn force_alone(
+    fn append_removals(
         &self,
         state: &State,
         us: u64,
@@ -100,7 +144,7 @@ impl Recovery {
 }
 
 /// A member's record, with the newest peer URLs: its addition or an update may be only in the log.
-pub(super) fn record(id: u64, state: &State, entries: &[Entry]) -> Member {
+fn record(id: u64, state: &State, entries: &[Entry]) -> Member {
     let unapplied = entries.iter().filter(|entry| entry.index() > state.index());
     let changes = unapplied.filter_map(conf_change).filter(|change| change.node_id() == id);
     let mut logged = changes.filter_map(|c| serde_json::from_slice::<Member>(c.context()).ok());
