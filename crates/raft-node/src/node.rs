@@ -94,8 +94,6 @@ pub struct Node<T> {
     pub(crate) avoid_leadership: AvoidLeadership,
     /// Who has asked for the last transfer of leadership that this member has begun.
     pub(crate) transfer_initiator: Initiator,
-    /// The last term for which an unreachable leader has handed its leadership to this member.
-    pub(crate) held_term: Option<u64>,
 }
 
 impl<T: Caller> Node<T> {
@@ -165,7 +163,6 @@ impl<T: Caller> Node<T> {
             slow_disk: SlowDisk::new(config.election_ms, config.request_timeout_ms),
             avoid_leadership: AvoidLeadership::new(config.election_ms, config.request_timeout_ms),
             transfer_initiator: Initiator::Leader,
-            held_term: None,
             config,
         };
         node.publish_learner();

@@ -1,16 +1,6 @@
 //! Transfers of the leadership: when this member hands its leadership over, and how it takes over
-//! from another leader.
-//!
-//! # The hold
-//!
-//! Every member can seem unreachable in turn, for example behind proxies that end all streams
-//! regularly. Each new leader restarts the leases, so endless handovers would keep abandoned leases
-//! alive. An unreachable leader therefore marks its `MsgTimeoutNow`, and the successor's term begins
-//! with a *hold*, during which the successor does not hand over for being unreachable. The hold lasts
-//! for [`HANDOVER_HOLD_MIN_MS`], and until every lease from before the term could have expired.
-//!
-//! Only the mark begins a hold. etcd never hands over for this reason. etch 0.6.0 neither sets nor
-//! reads the mark, so the leadership can circle through a member of that release.
+//! from another leader. Not here: the backoff and the hold, which limit how often the leadership moves
+//! (`policy::avoid_leadership`).
 
 use etch_api::Error;
 use raft::eraftpb::{Message, MessageType};
@@ -21,7 +11,6 @@ use crate::node::Node;
 use crate::output::{Note, Role};
 use crate::policy::avoid_leadership::Candidate;
 use crate::policy::slow_disk::Lag;
-use crate::tuning::HANDOVER_HOLD_MIN_MS;
 
 /// Who has asked for a transfer of the leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +77,7 @@ impl<T: Caller> Node<T> {
         }
         self.outbox.note(Note::Election(self.raft.term() - 1));
         if initiator == Initiator::UnreachableLeader {
-            self.held_term = Some(self.raft.term());
+            self.avoid_leadership.begin_hold(self.raft.term());
         }
         // Leases expire while an unreachable leader waits for a backoff. So a client's
         // `MoveLeader` ends that backoff. A reachable member with `--avoid-leadership` still waits,
@@ -137,13 +126,9 @@ impl<T: Caller> Node<T> {
 
     /// Whether this leader's term has begun with a hold that still lasts.
     fn is_held(&self) -> bool {
-        if self.held_term != Some(self.raft.term()) {
-            return false;
-        }
-        // An expired lease is gone only when its revocation is committed.
-        let last_expiry_ms = self.state.lessor().last_inherited_deadline_ms();
-        self.now_ms < last_expiry_ms.saturating_add(self.config.request_timeout_ms)
-            || self.now_ms < self.leadership.led_since_ms() + HANDOVER_HOLD_MIN_MS
+        let last_expiry_ms = || self.state.lessor().last_inherited_deadline_ms();
+        let (term, led_since_ms) = (self.raft.term(), self.leadership.led_since_ms());
+        self.avoid_leadership.is_held(self.now_ms, term, led_since_ms, last_expiry_ms)
     }
 
     /// Whether no other voter has a stream open to this member. That is also true of a sole voter,

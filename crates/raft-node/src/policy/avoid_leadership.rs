@@ -3,7 +3,7 @@
 //! unreachable leader opens itself, but the followers cannot forward lease renewals to that leader.
 //!
 //! The leader chooses only a voter to which it has a stream open. If the successor becomes
-//! unreachable too, its hold applies (see `transfers.rs`). So the successor hands over only if it has
+//! unreachable too, its hold applies (see below). So the successor hands over only if it has
 //! the flag, to a voter without the flag, and the leadership settles after at most two transfers.
 //!
 //! A transfer holds up all writes, so the leader waits for a voter that is *ready*: for a whole
@@ -20,14 +20,25 @@
 //! a delayed campaign would prolong an outage. Peers learn the setting from the header
 //! `X-Etch-Avoids-Leadership`, which etcd ignores. Rejected: election priorities would change raft,
 //! and etcd would drop a new field of the member table.
+//!
+//! # The hold
+//!
+//! Every member can seem unreachable in turn, for example behind proxies that end all streams
+//! regularly. Each new leader restarts the leases, so endless handovers would keep abandoned leases
+//! alive. An unreachable leader therefore marks its `MsgTimeoutNow`, and the successor's term begins
+//! with a *hold*, during which the successor does not hand over for being unreachable. The hold lasts
+//! for [`HANDOVER_HOLD_MIN_MS`], and until every lease from before the term could have expired.
+//!
+//! Only the mark begins a hold. etcd never hands over for this reason.
 
 use std::collections::BTreeMap;
 
 use crate::tuning::{
-    HANDOVER_BACKOFF_MAX_MS, HANDOVER_BACKOFF_RESET_MS, HANDOVER_RETURN_BACKOFF_MS,
+    HANDOVER_BACKOFF_MAX_MS, HANDOVER_BACKOFF_RESET_MS, HANDOVER_HOLD_MIN_MS,
+    HANDOVER_RETURN_BACKOFF_MS,
 };
 
-/// What a member that avoids leadership knows about the other voters.
+/// Decides when an unwilling leader may hand over, and to which voters.
 #[derive(Debug, Default)]
 pub struct AvoidLeadership {
     election_ms: u64,
@@ -35,6 +46,8 @@ pub struct AvoidLeadership {
     /// The members that have responded since this member began to lead.
     followers: BTreeMap<u64, Follower>,
     backoffs: BTreeMap<u64, Backoff>,
+    /// The last term for which an unreachable leader has handed its leadership to this member.
+    held_term: Option<u64>,
 }
 
 /// A voter that would be a better leader than this member.
@@ -137,6 +150,26 @@ impl AvoidLeadership {
         self.backoffs.remove(&member);
     }
 
+    /// Records that an unreachable leader hands its leadership to this member for `term`.
+    pub fn begin_hold(&mut self, term: u64) {
+        self.held_term = Some(term);
+    }
+
+    /// Whether this leader's `term` has begun with a hold that still lasts. `last_expiry_ms` returns
+    /// the latest deadline of the leases from before the term.
+    pub fn is_held(
+        &self,
+        now_ms: u64,
+        term: u64,
+        led_since_ms: u64,
+        last_expiry_ms: impl FnOnce() -> u64,
+    ) -> bool {
+        // An expired lease is gone only when its revocation is committed.
+        let leases_gone_ms = || last_expiry_ms().saturating_add(self.request_timeout_ms);
+        self.held_term == Some(term)
+            && now_ms < leases_gone_ms().max(led_since_ms + HANDOVER_HOLD_MIN_MS)
+    }
+
     /// Starts a backoff that is `factor` times as long as the previous one, and at least `min_ms`.
     fn back_off(&mut self, now_ms: u64, member: u64, factor: u64, min_ms: u64) {
         self.backoffs.retain(|_, old| now_ms < old.end_ms() + HANDOVER_BACKOFF_RESET_MS);
@@ -216,6 +249,18 @@ mod tests {
         leader.now_ms += HANDOVER_BACKOFF_RESET_MS;
         leader.policy.transfer_began(leader.now_ms, VOTER.id);
         assert_eq!(leader.wait_for(VOTER), Some(7000));
+    }
+
+    #[test]
+    fn a_hold_lasts_for_its_minimum_and_beyond_the_old_leases_in_its_own_term_only() {
+        let mut policy = Leader::new().policy;
+        policy.begin_hold(3);
+        for (last_expiry_ms, end_ms) in [(0, 50 + HANDOVER_HOLD_MIN_MS), (900_000, 907_000)] {
+            let is_held = |now_ms, term| policy.is_held(now_ms, term, 50, || last_expiry_ms);
+            assert!(is_held(end_ms - 1, 3));
+            assert!(!is_held(end_ms, 3));
+            assert!(!is_held(50, 4));
+        }
     }
 
     #[test]
