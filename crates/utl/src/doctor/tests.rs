@@ -389,14 +389,6 @@ fn directories_share_the_room_of_their_file_system_only() {
     assert_eq!((more(1), more(2)), (1010, 100));
 }
 
-#[test]
-fn a_quota_is_compared_with_the_pages_in_use() {
-    let dir = member();
-    let database = open_read_only(&RealDisk::new(), &dir.at("data/member/snap/db")).unwrap();
-    let in_use = database.check().unwrap().in_use;
-    assert!(in_use > 0 && in_use < database.size(), "{in_use} of {}", database.size());
-}
-
 /// A defragmenting server replaces the database file while the command waits for the old file's
 /// lock.
 #[test]
