@@ -33,6 +33,19 @@ fn delete_marked(bolt: &Bolt) {
     bolt.commit(&mut batch).unwrap();
 }
 
+/// Returns any number of open copies of a database whose marked rows are deleted, and its other rows.
+fn copies_with_deleted_rows() -> (impl Iterator<Item = (MemDisk, Arc<Bolt>)>, Model) {
+    let start = MemDisk::new();
+    let (bolt, model) = marked(&start);
+    delete_marked(&bolt);
+    let copies = std::iter::repeat_with(move || {
+        let disk = start.crash(Crash::KeepAll);
+        let bolt = open(&disk);
+        (disk, bolt)
+    });
+    (copies, model)
+}
+
 fn file_bytes(disk: &MemDisk) -> Vec<u8> {
     read_all(&*disk.open(db(), Open::Read).unwrap()).unwrap()
 }
@@ -150,12 +163,8 @@ fn an_erasure_beside_commits_and_readers_harms_neither() {
 
 #[test]
 fn a_crash_at_every_step_of_an_erasure_loses_nothing() {
-    let start = MemDisk::new();
-    let (bolt, model) = marked(&start);
-    delete_marked(&bolt);
-    for call in 0.. {
-        let disk = start.crash(Crash::KeepAll);
-        let bolt = open(&disk);
+    let (copies, model) = copies_with_deleted_rows();
+    for (call, (disk, bolt)) in (0..).zip(copies) {
         let fault = Fault { call: disk.calls() + call, kind: ErrorKind::Other, forever: true };
         disk.set_fault(Some(fault));
         let erased = erase_all(&bolt, &mut bolt.begin_erasure());
@@ -170,12 +179,8 @@ fn a_crash_at_every_step_of_an_erasure_loses_nothing() {
 
 #[test]
 fn a_lack_of_space_fails_only_the_step_of_an_erasure() {
-    let start = MemDisk::new();
-    let (bolt, model) = marked(&start);
-    delete_marked(&bolt);
-    for call in 0.. {
-        let disk = start.crash(Crash::KeepAll);
-        let bolt = open(&disk);
+    let (copies, model) = copies_with_deleted_rows();
+    for (call, (disk, bolt)) in (0..).zip(copies) {
         // The erasure needs no commit of its own after this one.
         bolt.shrink(0).unwrap();
         let kind = ErrorKind::StorageFull;
