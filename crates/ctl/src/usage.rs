@@ -90,8 +90,8 @@ fn request(matches: &Matches) -> Result<UsageRequest, Failure> {
         return Err(bad_args("--separators needs a character"));
     }
     let number = |name| u32::try_from(matches.unsigned(name)).unwrap_or(u32::MAX);
-    // `own_depth` asks the server to use its `--usage-depth`. etcd and older etch releases lack
-    // that flag, so `depth` is the fallback.
+    // `own_depth` asks the server to use its `--usage-depth`. etcd lacks that flag, so
+    // `depth` is the fallback.
     let (depth, own_depth) = match number("depth") {
         0 if prefix.is_empty() => (2, true),
         0 => (1, false),

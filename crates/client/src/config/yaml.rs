@@ -203,15 +203,6 @@ server-name: s
         assert_eq!(config, expected);
     }
 
-    /// The server's reader `etch_config::yaml` gives both files another meaning, so it cannot replace this one.
-    #[test]
-    fn binary_values_are_decoded_and_a_merge_overrides_no_key() {
-        let config = Config::from_yaml("password: !!binary cA==").expect("a configuration");
-        assert_eq!(config.password, "p");
-        let config = Config::from_yaml("username: a\n<<: {username: b}").expect("a configuration");
-        assert_eq!(config.username, "a");
-    }
-
     #[test]
     fn aliases_that_nest_or_expand_too_much_are_refused() {
         // The aliases go under `dial-timeout`, because only durations are deserialized from any

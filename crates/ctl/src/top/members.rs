@@ -33,7 +33,7 @@ enum TopError {
     Failed(String),
     /// The server does not implement `Top`.
     #[error(
-        "{0}: this server does not count requests by key, user or client: it is etcd, or an older etch. \
+        "{0}: this server does not count requests by key, user or client: it is etcd. \
     Its metrics have them by method (grpc_server_handled_total), and `etchctl usage` shows its large prefixes"
     )]
     Unsupported(String),

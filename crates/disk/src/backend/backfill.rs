@@ -1,5 +1,5 @@
 //! Adds checksums to *bare* nodes by rewriting them. A bare node is a B+tree node without
-//! checksums, written by etcd or an older etch.
+//! checksums, such as those that etcd has written.
 //!
 //! The caller decides when it is safe to assume that the content of those nodes is intact.
 

@@ -155,7 +155,7 @@ pub async fn renew(member: &Member, id: i64) -> Result<i64, Error> {
 }
 
 /// Renews many leases with one request, and returns the response of [`LEASE_BATCH`]. Returns `None` if
-/// the leader does not know the request, because it runs etcd or an older etch.
+/// the leader does not know the request, because it runs etcd.
 pub async fn renew_batch(member: &Member, ids: &[i64]) -> Result<Option<Vec<i64>>, Error> {
     let request = post(LEASE_BATCH, encode_integers(ids).into());
     forward(member, &request, |answer| match answer.status() {

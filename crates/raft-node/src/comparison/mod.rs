@@ -52,8 +52,7 @@ pub struct Compared {
     /// A hash of the voter's digest, equal for voters with equal keys, leases and users. The digest's
     /// sums are not returned, because changes in the sums would allow guessing individual rows.
     pub fingerprint: u64,
-    /// Like `fingerprint`, for the keys alone. Older releases do not send it.
-    #[serde(default)]
+    /// Like `fingerprint`, for the keys alone. `None` if the comparison has used HashKV.
     pub keys_fingerprint: Option<u64>,
 }
 

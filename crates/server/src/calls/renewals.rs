@@ -1,6 +1,6 @@
 //! Forwards the lease renewals of all streams of a network thread to the leader, in batches.
 //!
-//! If the leader runs etcd or an older release of etch, the renewals are forwarded one by one.
+//! If the leader runs etcd, the renewals are forwarded one by one.
 
 use std::cell::Cell;
 use std::pin::pin;
