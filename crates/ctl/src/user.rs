@@ -142,12 +142,13 @@ fn warn_if_auth_is_off(ctl: &Ctl) {
     }
 }
 
-/// Returns the password that a member with this password file tries first.
+/// Reads a password file, as a member does.
 fn password_of_file(path: &str) -> Result<String, Failure> {
-    let passwords = etch_tls::text_file::read_passwords(path)
-        .map_err(|why| bad_args(format!("--{PASSWORD_FILE}: {why}")))?;
-    let password = passwords.into_iter().next().filter(|password| !password.is_empty());
-    password.ok_or_else(|| bad_args(format!("--{PASSWORD_FILE}: {path} is empty")))
+    match etch_tls::text_file::read_password(path) {
+        Ok(password) if !password.is_empty() => Ok(password),
+        Ok(_) => Err(bad_args(format!("--{PASSWORD_FILE}: {path} is empty"))),
+        Err(why) => Err(bad_args(format!("--{PASSWORD_FILE}: {why}"))),
+    }
 }
 
 /// Reads a password of one word from the next line of standard input. Empty input gives an empty

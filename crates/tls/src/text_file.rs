@@ -19,21 +19,10 @@ pub fn is_blank(c: char) -> bool {
     c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}')
 }
 
-/// Returns the passwords that a file may mean, in the order in which a login tries them.
-///
-/// The first password is always there: it is the text without surrounding blanks, and may be empty.
-/// If they differ, the text without its final line breaks and the first line follow, because a
-/// user's actual password may have been set in one of these ways.
+/// Reads a password file. The password is the text without surrounding blanks, and may be empty.
 ///
 /// # Errors
 /// The file cannot be read, or is not UTF-8.
-pub fn read_passwords(path: &str) -> anyhow::Result<Vec<String>> {
-    let text = read(path)?;
-    let mut passwords = vec![text.trim_matches(is_blank).to_owned()];
-    for other in [text.trim_end_matches(['\r', '\n']), text.lines().next().unwrap_or_default()] {
-        if !other.is_empty() && !passwords.iter().any(|known| known == other) {
-            passwords.push(other.to_owned());
-        }
-    }
-    Ok(passwords)
+pub fn read_password(path: &str) -> anyhow::Result<String> {
+    Ok(read(path)?.trim_matches(is_blank).to_owned())
 }

@@ -72,21 +72,16 @@ impl Config {
     /// Reads root's password from `--auto-join-password-file`, if that flag is set. A byte order
     /// mark and surrounding white space are stripped. Each call reads the file again.
     pub fn join_password(&self) -> anyhow::Result<Option<String>> {
-        Ok(self.join_passwords()?.into_iter().next())
-    }
-
-    /// Returns the candidates for root's password. See [`text_file::read_passwords`].
-    pub fn join_passwords(&self) -> anyhow::Result<Vec<String>> {
         let path = &self.auto_join.password_file;
         if path.is_empty() {
-            return Ok(Vec::new());
+            return Ok(None);
         }
-        let passwords = text_file::read_passwords(path)
+        let password = text_file::read_password(path)
             .map_err(|why| anyhow!("--auto-join-password-file: {why}"))?;
-        if passwords[0].is_empty() {
+        if password.is_empty() {
             bail!("--auto-join-password-file: {path} is empty");
         }
-        Ok(passwords)
+        Ok(Some(password))
     }
 
     /// Warns of white space, control characters and quotes in the password file or the member list
@@ -95,20 +90,11 @@ impl Config {
         let mut warn = |message, key, value: &str| {
             notes.push(Note::new(Level::Warn, message, vec![(key, json!(value))]))
         };
-        let passwords = self.join_passwords()?;
-        let path = &self.auto_join.password_file;
-        if passwords.iter().any(|other| other.len() > passwords[0].len()) {
-            warn(
-                "ignoring white space or a byte order mark around the password, unless the cluster accepts it only with them",
-                "path",
-                path,
-            );
-        }
-        if passwords.first().is_some_and(|password| password.contains(char::is_control)) {
+        if self.join_password()?.is_some_and(|password| password.contains(char::is_control)) {
             warn(
                 "the password file has several lines or control characters, and all are part of the password",
                 "path",
-                path,
+                &self.auto_join.password_file,
             );
         }
         let is_odd = |c| is_blank(c) || "\"'".contains(c);

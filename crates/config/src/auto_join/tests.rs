@@ -176,7 +176,7 @@ fn the_files_are_read_at_each_call() {
     let config = config(&["--name=a"], &env);
     assert!(config.auto_join.is_on);
     assert_eq!(config.initial_cluster, "a=http://127.0.0.1:1,b=http://127.0.0.1:2");
-    assert_eq!(config.join_passwords().expect("readable"), ["secret", " secret "]);
+    assert_eq!(config.join_password().expect("readable").as_deref(), Some("secret"));
     for text in ["\u{feff}a b\r\n", "a b\n  \n", "\na b\t"] {
         write("password", text);
         assert_eq!(config.join_password().expect("readable").as_deref(), Some("a b"));

@@ -3,7 +3,7 @@
 use std::io::{IsTerminal as _, stdin};
 
 use etch_cli::{Failure, Flag, Matches, print_line};
-use etch_client::{Client, EtcdError};
+use etch_client::Client;
 
 use crate::connect::Parts;
 use crate::wait::{Attempt, Wait};
@@ -24,21 +24,12 @@ pub fn root_password(parts: &Parts) -> Result<Option<String>, Failure> {
 
 /// Connects to the endpoints, as root if `--password-file` is given.
 pub async fn log_in(parts: &Parts) -> Result<Client, Attempt> {
-    let passwords = match parts.matches.text("password-file") {
+    let password = match parts.matches.text("password-file") {
         "" => return Attempt::login(parts.client()).await,
-        path => etch_tls::text_file::read_passwords(path)
+        path => etch_tls::text_file::read_password(path)
             .map_err(|why| Attempt::permanent(Failure::new(exit::ERROR, why)))?,
     };
-    Attempt::login(async {
-        let mut client = parts.root_client(&passwords[0]).await;
-        for password in &passwords[1..] {
-            if client.as_ref().is_err_and(|error| error.etcd() == Some(EtcdError::AuthFailed)) {
-                client = parts.root_client(password).await;
-            }
-        }
-        client
-    })
-    .await
+    Attempt::login(parts.root_client(&password)).await
 }
 
 /// Runs the `cluster check-auth` command.

@@ -42,11 +42,8 @@ struct Cache {
     clients: BTreeMap<(u64, Vec<String>), Weak<Client>>,
     /// The member that has last answered. It is asked first.
     preferred: u64,
-    /// The readings of the password file that were last refused, the time until which they are not tried
-    /// again, and the error.
-    refused: Option<(Vec<String>, Instant, Error)>,
-    /// The index of the password to try first, if the password file can be interpreted in several ways.
-    reading: usize,
+    /// The password that was last refused, the time until which it is not tried again, and the error.
+    refused: Option<(Option<String>, Instant, Error)>,
     /// How many times the login timeout has been doubled. A slow voter keeps hashing passwords for
     /// logins that have timed out.
     slow_logins: u32,
@@ -225,31 +222,24 @@ impl Calls {
     }
 
     async fn connect(&self, voter: &Row) -> Result<Client, Error> {
-        let passwords = self.credentials.passwords().await;
-        let passwords = passwords.map_err(|e| Error::Invalid(e.to_string()))?;
+        let password = self.credentials.password().await;
+        let password = password.map_err(|e| Error::Invalid(e.to_string()))?;
         if let Some((refused, until, error)) = &self.cache().refused
-            && *refused == passwords
+            && *refused == password
             && Instant::now() < *until
         {
             return Err(error.clone());
         }
-        let first = self.cache().reading % passwords.len().max(1);
-        let mut client = self.log_in(voter, passwords.get(first)).await;
-        for next in (first + 1..passwords.len()).chain(0..first) {
-            if client.as_ref().is_err_and(is_wrong_password) {
-                self.cache().reading = next;
-                client = self.log_in(voter, passwords.get(next)).await;
-            }
-        }
+        let client = self.log_in(voter, password.as_deref()).await;
         if let Err(error) = &client
             && is_wrong_password(error)
         {
-            self.cache().refused = Some((passwords, Instant::now() + LOGIN_BACKOFF, error.clone()));
+            self.cache().refused = Some((password, Instant::now() + LOGIN_BACKOFF, error.clone()));
         }
         client
     }
 
-    async fn log_in(&self, voter: &Row, password: Option<&String>) -> Result<Client, Error> {
+    async fn log_in(&self, voter: &Row, password: Option<&str>) -> Result<Client, Error> {
         let began = Instant::now();
         let slow_logins = self.cache().slow_logins;
         let mut config = etch_client::Config::new(&voter.client_urls)

@@ -11,7 +11,7 @@ pub type CredentialFiles = [Option<Vec<u8>>; 6];
 
 /// The credentials of the `--auto-join-*` flags. While a file hangs, its last contents are used.
 pub struct Credentials {
-    passwords: Reloader<Result<Vec<String>, String>>,
+    password: Reloader<Result<Option<String>, String>>,
     /// The settings for the client ports of the voters.
     pub(super) tls: Tls,
     files: Reloader<CredentialFiles>,
@@ -24,16 +24,16 @@ impl Credentials {
     /// A certificate or key cannot be used, or a thread cannot be started.
     pub fn new(config: &Config) -> anyhow::Result<Self> {
         let flags = &config.auto_join;
-        let passwords = if flags.password_file.is_empty() {
-            Reloader::constant(Ok(Vec::new()))
+        let password = if flags.password_file.is_empty() {
+            Reloader::constant(Ok(None))
         } else {
             let config = config.clone();
-            let read = move || config.join_passwords().map_err(|why| why.to_string());
+            let read = move || config.join_password().map_err(|why| why.to_string());
             Reloader::start(read(), None, read)?
         };
         let files = Reloader::constant(CredentialFiles::default());
         if !config.mode().joins_by_itself() {
-            return Ok(Self { passwords, tls: Tls::new(), files });
+            return Ok(Self { password, tls: Tls::new(), files });
         }
         let paths = [
             &flags.password_file,
@@ -47,15 +47,7 @@ impl Credentials {
         let has_files = paths.iter().any(|path| !path.is_empty());
         let read = move || paths.each_ref().map(|path| etch_tls::read_file(path.as_ref()).ok());
         let files = if has_files { Reloader::start(read(), None, read)? } else { files };
-        Ok(Self { passwords, tls: tls(config)?, files })
-    }
-
-    /// Returns the candidates for root's password. See [`Config::join_passwords`].
-    ///
-    /// # Errors
-    /// The password file cannot be used.
-    pub async fn passwords(&self) -> anyhow::Result<Vec<String>> {
-        self.passwords.fresh().await.map_err(anyhow::Error::msg)
+        Ok(Self { password, tls: tls(config)?, files })
     }
 
     /// Returns root's password, if there is a password file.
@@ -63,7 +55,7 @@ impl Credentials {
     /// # Errors
     /// The password file cannot be used.
     pub async fn password(&self) -> anyhow::Result<Option<String>> {
-        Ok(self.passwords().await?.into_iter().next())
+        self.password.fresh().await.map_err(anyhow::Error::msg)
     }
 
     /// Returns the contents of all files, so that the caller can notice a change.
@@ -76,7 +68,7 @@ impl Credentials {
         if self.tls != Tls::new() {
             self.tls.reload().await.map_err(invalid_tls)?;
         }
-        self.passwords().await.map(drop)
+        self.password().await.map(drop)
     }
 }
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::{Member, MemberListResponse};
 use etch_client::naming::{Endpoint, Manager};
-use etch_client::{Client, Error, EtcdError};
+use etch_client::{Client, Error};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 use etch_rpc::{CallInfo, Status};
 use etch_tls::Reloader;
-use etch_tls::text_file::read_passwords;
+use etch_tls::text_file::read_password;
 use futures_util::StreamExt as _;
 use prost::Message as _;
 use tokio::task::JoinSet;
@@ -106,21 +106,21 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
         return;
     }
     let file = config.user.as_ref().map(|(_, file)| file.clone());
-    let read = move || read_passwords(file.as_ref()?).ok();
-    let passwords = match Reloader::start(None, None, read) {
-        Ok(passwords) => passwords,
+    let read = move || read_password(file.as_ref()?).ok();
+    let password = match Reloader::start(None, None, read) {
+        Ok(password) => password,
         Err(error) => {
             log_warn!(log, "failed to create a client", "error" => error.to_string());
             return;
         }
     };
     loop {
-        let used = passwords.fresh().await;
+        let used = password.fresh().await;
         match start(&proxy, used.as_deref().unwrap_or_default()).await {
             // Keep the registration and sync tasks running until the password file changes. Then
             // restart them with the new password.
             Ok(_tasks) => {
-                while passwords.fresh().await.is_none_or(|now| Some(now) == used) {
+                while password.fresh().await.is_none_or(|now| Some(now) == used) {
                     tokio::time::sleep(BACKOFF).await;
                 }
             }
@@ -132,27 +132,18 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
     }
 }
 
-/// Connects as the proxy's own user, with the first of `passwords` that the cluster accepts.
-async fn log_in(config: &Config, passwords: &[String]) -> Result<Client, Error> {
-    let Some((name, _)) = &config.user else { return Client::connect(config.client()).await };
-    let mut rest = passwords.iter();
-    loop {
-        let password = rest.next().map_or("", String::as_str);
-        match Client::connect(config.client().user(name, password)).await {
-            Err(error) if error.etcd() == Some(EtcdError::AuthFailed) && rest.len() > 0 => {}
-            client => return client,
-        }
-    }
-}
-
-async fn start(proxy: &Rc<Proxy>, passwords: &[String]) -> Result<JoinSet<()>, Error> {
+async fn start(proxy: &Rc<Proxy>, password: &str) -> Result<JoinSet<()>, Error> {
     let shared = &proxy.shared;
     let config = &shared.config;
     let log = &shared.log;
     let mut tasks = JoinSet::new();
     // This client authenticates as the proxy's own user, and never forwards the calls of the
     // proxy's clients.
-    let mut client = log_in(config, passwords).await?;
+    let own = match &config.user {
+        Some((name, _)) => config.client().user(name, password),
+        None => config.client(),
+    };
+    let mut client = Client::connect(own).await?;
     tasks.spawn_local(Rc::clone(proxy).steer(client.clone()));
     if !config.namespace.is_empty() {
         client = client.namespaced(config.namespace.clone());

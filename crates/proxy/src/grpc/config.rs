@@ -183,7 +183,7 @@ fn user(matches: &Matches) -> Result<Option<(String, String)>, Failure> {
     match (matches.text("user"), matches.text("password-file")) {
         ("", "") => Ok(None),
         ("", _) | (_, "") => Err(refused("--user and --password-file must be given together")),
-        (name, file) => etch_tls::text_file::read_passwords(file)
+        (name, file) => etch_tls::text_file::read_password(file)
             .map(|_| Some((name.to_owned(), file.to_owned())))
             .map_err(refused),
     }

@@ -146,8 +146,8 @@ impl Replica {
         self.probe(source).await?;
         // If the password file is unreadable, connect anyway. The source may need no password, and
         // otherwise the replica must see its refusal.
-        let read = self.host.join.credentials.passwords().await.map_err(|e| e.to_string());
-        let mut passwords = read.clone().unwrap_or_default();
+        let read = self.host.join.credentials.password().await.map_err(|e| e.to_string());
+        let mut passwords = Vec::from_iter(read.clone().unwrap_or_default());
         let accepted = self.accepted_password.borrow().clone();
         passwords.extend(accepted.filter(|accepted| !passwords.contains(accepted)));
         let mut passwords = passwords.into_iter();
