@@ -1,5 +1,7 @@
 //! Suggestions for misspelled commands and flags.
 
+use strsim::levenshtein;
+
 /// The maximum edit distance between a word and a suggestion.
 const NEAR: usize = 2;
 
@@ -8,13 +10,13 @@ const NEAR: usize = 2;
 pub fn is_near(word: &str, name: &str) -> bool {
     let word = word.to_lowercase();
     let name = name.to_lowercase();
-    distance(&word, &name) <= NEAR || name.starts_with(&word)
+    levenshtein(&word, &name) <= NEAR || name.starts_with(&word)
 }
 
 /// Returns the most likely correction of `word` among `names`, if any name is similar enough.
 pub fn nearest<'n>(word: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
     let is_similar = |name: &&str| is_near(word, name) && !is_another_word(word, name);
-    names.into_iter().filter(is_similar).min_by_key(|name| distance(word, name))
+    names.into_iter().filter(is_similar).min_by_key(|name| levenshtein(word, name))
 }
 
 /// Returns whether `name` lacks at least half of the letters of `word`. Two edits can turn a short
@@ -24,31 +26,12 @@ fn is_another_word(word: &str, name: &str) -> bool {
     2 * lacking >= word.chars().count()
 }
 
-/// Returns the Levenshtein edit distance between two words.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (at, a) in one.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = at + 1;
-        for (column, b) in other.iter().enumerate() {
-            let changed = diagonal + usize::from(a != *b);
-            diagonal = row[column + 1];
-            row[column + 1] = changed.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[other.len()]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn distances_are_those_of_the_book() {
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("same", "same"), 0);
+    fn a_name_is_near_to_its_misspellings_and_prefixes() {
         assert!(is_near("snapshto", "snapshot"));
         assert!(is_near("LEA", "lease"));
         assert!(!is_near("nosuch", "version"));
