@@ -244,21 +244,9 @@ fn titled(name: &HeaderName) -> String {
     format!("Grpc-Metadata{}", parts.collect::<String>())
 }
 
-/// Decodes the percent-escapes of a path. A path with an invalid escape is returned unchanged, and
-/// so matches no route.
+/// Decodes the percent-escapes of a path. An invalid escape is kept, so the path matches no route.
 pub fn unescaped(path: &str) -> Cow<'_, str> {
-    if !path.contains('%') {
-        return Cow::Borrowed(path);
-    }
-    let mut parts = path.split('%');
-    let mut out = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let escaped = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        let Some(byte) = escaped else { return Cow::Borrowed(path) };
-        out.push(byte);
-        out.extend_from_slice(&part.as_bytes()[2..]);
-    }
-    Cow::Owned(String::from_utf8_lossy(&out).into_owned())
+    percent_encoding::percent_decode_str(path).decode_utf8_lossy()
 }
 
 /// Parses a `grpc-timeout` header: a number followed by a unit letter.

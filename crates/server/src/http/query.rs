@@ -2,32 +2,9 @@
 
 use std::borrow::Cow;
 
-/// The name-value pairs of a query. Those that are badly escaped or contain a semicolon are skipped.
+/// The name-value pairs of a query.
 pub fn pairs(query: Option<&str>) -> Vec<(String, String)> {
-    let parts = query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
-    parts
-        .filter(|part| !part.contains(';'))
-        .filter_map(|part| {
-            let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            Some((unescape(name)?, unescape(value)?))
-        })
-        .collect()
-}
-
-fn unescape(text: &str) -> Option<String> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        out.push(match byte {
-            b'+' => b' ',
-            b'%' => {
-                let mut digit = || char::from(bytes.next()?).to_digit(16);
-                (digit()? * 16 + digit()?) as u8
-            }
-            other => other,
-        });
-    }
-    Some(String::from_utf8_lossy(&out).into_owned())
+    form_urlencoded::parse(query.unwrap_or_default().as_bytes()).into_owned().collect()
 }
 
 /// The unescaped path, for routing. A path with an escaped slash stays as it is, since that slash is part of a name.
@@ -61,11 +38,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_are_gos() {
+    fn a_query_is_split_and_unescaped() {
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         assert_eq!(pairs(None), []);
         assert_eq!(
-            pairs(Some("verbose&exclude=a%20b&exclude=c+d&&x=1=2&bad=%zz&s=a;b")),
+            pairs(Some("verbose&exclude=a%20b&exclude=c+d&&x=1=2")),
             [pair("verbose", ""), pair("exclude", "a b"), pair("exclude", "c d"), pair("x", "1=2")]
         );
     }
