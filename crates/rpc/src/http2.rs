@@ -68,7 +68,7 @@ pub(crate) fn check_head(
 ) -> Result<Option<Instant>, (StatusCode, Status)> {
     let timeout = match timeout {
         None => None,
-        Some(value) => Some(parse_timeout(value.as_bytes()).map_err(|why| {
+        Some(value) => Some(parse_short_timeout(value.as_bytes()).map_err(|why| {
             let text = format!("malformed grpc-timeout: {why}");
             (StatusCode::BAD_REQUEST, Status::internal(text))
         })?),
@@ -154,45 +154,47 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<bool, Status> {
 
 /// Why a `grpc-timeout` header is malformed, with grpc-go's message.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum TimeoutError {
+pub enum TimeoutError {
+    /// The number or the unit is missing.
     #[error("transport: timeout string is too short: {0:?}")]
     TooShort(String),
+    /// The number has more digits than gRPC allows.
     #[error("transport: timeout string is too long: {0:?}")]
     TooLong(String),
+    /// The number is invalid.
     #[error("strconv.ParseUint: parsing {0:?}: invalid syntax")]
     Number(String),
+    /// The unit is unknown.
     #[error("transport: timeout unit is not recognized: {0:?}")]
     Unit(String),
 }
 
-/// Parses a `grpc-timeout` value: up to eight digits and a unit.
-fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
-    let text = String::from_utf8_lossy(value);
-    if value.len() < 2 {
-        return Err(TimeoutError::TooShort(text.into_owned()));
-    }
+/// Parses the `grpc-timeout` of a gRPC call. gRPC allows only eight digits, unlike the JSON gateway.
+fn parse_short_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
     if value.len() > 9 {
-        return Err(TimeoutError::TooLong(text.into_owned()));
+        return Err(TimeoutError::TooLong(String::from_utf8_lossy(value).into_owned()));
     }
-    let (digits, unit) = value.split_at(value.len() - 1);
-    let digits = String::from_utf8_lossy(digits);
-    let number = || {
-        let all_digits = digits.bytes().all(|b| b.is_ascii_digit());
-        digits
-            .parse::<u64>()
-            .ok()
-            .filter(|_| all_digits)
-            .ok_or_else(|| TimeoutError::Number(digits.to_string()))
+    parse_timeout(value)
+}
+
+/// Parses a `grpc-timeout` value: digits and a unit.
+pub fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let Some((unit, digits @ [_, ..])) = value.split_last() else {
+        return Err(TimeoutError::TooShort(text(value)));
     };
-    match unit {
-        b"H" => number().map(|n| Duration::from_secs(n * 3600)),
-        b"M" => number().map(|n| Duration::from_secs(n * 60)),
-        b"S" => number().map(Duration::from_secs),
-        b"m" => number().map(Duration::from_millis),
-        b"u" => number().map(Duration::from_micros),
-        b"n" => number().map(Duration::from_nanos),
-        _ => Err(TimeoutError::Unit(text.into_owned())),
-    }
+    let duration: fn(u64) -> Duration = match unit {
+        b'H' => |hours| Duration::from_secs(hours.saturating_mul(3600)),
+        b'M' => |minutes| Duration::from_secs(minutes.saturating_mul(60)),
+        b'S' => Duration::from_secs,
+        b'm' => Duration::from_millis,
+        b'u' => Duration::from_micros,
+        b'n' => Duration::from_nanos,
+        _ => return Err(TimeoutError::Unit(text(value))),
+    };
+    let number = str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'));
+    let number = number.and_then(|digits| digits.parse().ok());
+    number.map(duration).ok_or_else(|| TimeoutError::Number(text(digits)))
 }
 
 #[cfg(test)]
@@ -232,6 +234,7 @@ mod tests {
         assert_eq!(parse_timeout(b"5S"), Ok(Duration::from_secs(5)));
         assert_eq!(parse_timeout(b"99999999H"), Ok(Duration::from_secs(99_999_999 * 3600)));
         assert_eq!(parse_timeout(b"120m"), Ok(Duration::from_millis(120)));
+        assert_eq!(parse_timeout(b"5000000000n"), Ok(Duration::from_secs(5)));
         assert_eq!(parse_timeout(b"7u"), Ok(Duration::from_micros(7)));
         for (bad, text) in [
             ("S", "transport: timeout string is too short: \"S\""),
@@ -240,7 +243,7 @@ mod tests {
             ("a5S", "strconv.ParseUint: parsing \"a5\": invalid syntax"),
             ("+5S", "strconv.ParseUint: parsing \"+5\": invalid syntax"),
         ] {
-            assert_eq!(parse_timeout(bad.as_bytes()).expect_err(bad).to_string(), text);
+            assert_eq!(parse_short_timeout(bad.as_bytes()).expect_err(bad).to_string(), text);
         }
     }
 

@@ -48,7 +48,7 @@ pub use closed::Closed;
 pub use codec::frame::{ProtocolError, Reason};
 pub use connection::serve_connection;
 pub use gzip::packed_page;
-pub use http2::{InvalidBase64, check_binary};
+pub use http2::{InvalidBase64, TimeoutError, check_binary, parse_timeout};
 pub use limits::Limits;
 pub use local::LocalStream;
 pub use payload::{CollectedResponse, MessageBuf, Payload, PayloadSource};

@@ -158,11 +158,11 @@ impl<H: Handler> JsonHandler<H> {
             return refused(&Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
         let given = head.headers.get("grpc-timeout").filter(|given| !given.is_empty());
-        let deadline = match given.map(timeout) {
+        let deadline = match given.map(|given| etch_rpc::parse_timeout(given.as_bytes())) {
             // Go's gateway treats a timeout of zero as no timeout.
-            None | Some(Some(Duration::ZERO)) => None,
-            Some(Some(timeout)) => Instant::now().checked_add(timeout),
-            Some(None) => {
+            None | Some(Ok(Duration::ZERO)) => None,
+            Some(Ok(timeout)) => Instant::now().checked_add(timeout),
+            Some(Err(_)) => {
                 let given = head.headers["grpc-timeout"].to_str().unwrap_or_default();
                 let text = format!("invalid grpc-timeout: {given}");
                 return refused(&Status::new(Code::InvalidArgument, text));
@@ -249,35 +249,9 @@ pub fn unescaped(path: &str) -> Cow<'_, str> {
     percent_encoding::percent_decode_str(path).decode_utf8_lossy()
 }
 
-/// Parses a `grpc-timeout` header: a number followed by a unit letter.
-fn timeout(value: &HeaderValue) -> Option<Duration> {
-    let text = value.to_str().ok()?;
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let number: u64 = number.parse().ok()?;
-    Some(match unit {
-        "H" => Duration::from_secs(number.checked_mul(3600)?),
-        "M" => Duration::from_secs(number.checked_mul(60)?),
-        "S" => Duration::from_secs(number),
-        "m" => Duration::from_millis(number),
-        "u" => Duration::from_micros(number),
-        "n" => Duration::from_nanos(number),
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn time_limits_are_those_of_grpc() {
-        let read = |text: &'static str| timeout(&HeaderValue::from_static(text));
-        assert_eq!(read("5S"), Some(Duration::from_secs(5)));
-        assert_eq!(read("20m"), Some(Duration::from_millis(20)));
-        for bad in ["", "5", "S", "5x", "-5S", "99999999999999999999S"] {
-            assert_eq!(read(bad), None, "{bad}");
-        }
-    }
 
     #[test]
     fn a_call_sees_the_token_and_what_is_meant_for_it() {
