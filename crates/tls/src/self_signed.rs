@@ -1,9 +1,9 @@
 //! Self-signed certificates for `--auto-tls`, stored in a directory and reused after a restart.
 
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder};
 use std::io::{self, Write};
 #[cfg(unix)]
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
@@ -65,7 +65,8 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> anyhow::Result<S
     let (cert, key) = make(hosts, now, end).map_err(|e| failed("cannot make a certificate", &e))?;
     // The certificate is written last, so that it never exists without its key.
     for (path, text) in [(&key_file, key), (&cert_file, cert)] {
-        write(path, &text).map_err(|e| failed(&format!("cannot write {}", path.display()), &e))?;
+        write(&dir, path, &text)
+            .map_err(|e| failed(&format!("cannot write {}", path.display()), &e))?;
     }
     Ok(SelfSigned { cert_file, key_file, made_until: Some(rfc3339(end)) })
 }
@@ -98,16 +99,11 @@ fn make(hosts: &[String], begin: i64, end: i64) -> anyhow::Result<(String, Strin
     Ok((cert.pem(), key.serialize_pem()))
 }
 
-/// Writes a file atomically, readable only by its owner.
-fn write(path: &Path, text: &str) -> io::Result<()> {
-    let part = path.with_extension("pem.tmp");
-    // An interrupted run may have left this file.
-    let _ = fs::remove_file(&part);
-    let mut options = OpenOptions::new();
-    #[cfg(unix)]
-    options.mode(0o600);
-    let mut file = options.write(true).create_new(true).open(&part)?;
+/// Writes a file in `dir` atomically, readable only by its owner.
+fn write(dir: &Path, path: &Path, text: &str) -> io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&part, path)
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
 }
