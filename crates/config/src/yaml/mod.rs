@@ -67,35 +67,16 @@ pub struct Invalid {
     pub why: String,
 }
 
-/// Decodes a file from UTF-8, or from the UTF-16 that some editors save. A byte order mark is
-/// optional.
+/// Decodes a file from UTF-8, or from the encoding that its byte order mark names.
 pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
-    let invalid = |before: &[u8], why: &str| Invalid {
-        line: 1 + before.iter().filter(|byte| **byte == b'\n').count(),
-        why: why.to_owned(),
-    };
-    let wide = match bytes {
-        [0xff, 0xfe, rest @ ..] => Some((rest, u16::from_le_bytes as fn([u8; 2]) -> u16)),
-        [0xfe, 0xff, rest @ ..] => Some((rest, u16::from_be_bytes as fn([u8; 2]) -> u16)),
-        // YAML in UTF-8 has no zero bytes, so a zero byte indicates UTF-16 without a byte order
-        // mark.
-        [_, 0, ..] => Some((bytes, u16::from_le_bytes as fn([u8; 2]) -> u16)),
-        [0, _, ..] => Some((bytes, u16::from_be_bytes as fn([u8; 2]) -> u16)),
-        _ => None,
-    };
-    if let Some((bytes, unit)) = wide {
-        let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-        return char::decode_utf16(units)
-            .collect::<Result<String, _>>()
-            .map_err(|_| invalid(&[], "the text is neither UTF-8 nor UTF-16"));
-    }
-    let bytes = bytes.strip_prefix(&[0xef, 0xbb, 0xbf]).unwrap_or(bytes);
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => Err(invalid(
-            &bytes[..error.valid_up_to()],
-            "a character is not UTF-8: save the file in that encoding",
-        )),
+    let (text, _, is_invalid) = encoding_rs::UTF_8.decode(bytes);
+    // UTF-16 without a byte order mark can pass as valid UTF-8 that has NUL characters.
+    match text.find(|c| c == '\0' || (is_invalid && c == char::REPLACEMENT_CHARACTER)) {
+        None => Ok(text.into_owned()),
+        Some(at) => Err(Invalid {
+            line: 1 + text[..at].matches('\n').count(),
+            why: "a character is not UTF-8: save the file in that encoding".to_owned(),
+        }),
     }
 }
 
@@ -387,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn every_encoding_of_unicode_is_known() {
+    fn utf8_and_marked_utf16_are_decoded_and_all_other_text_is_refused() {
         let text = "name: é\n";
         let wide = |bytes: fn(u16) -> [u8; 2], mark: bool| {
             let mark = mark.then_some(0xfeff);
@@ -399,12 +380,19 @@ mod tests {
             marked,
             wide(u16::to_le_bytes, true),
             wide(u16::to_be_bytes, true),
-            wide(u16::to_le_bytes, false),
-            wide(u16::to_be_bytes, false),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:x?}");
         }
-        let latin = decode(b"a: 1\nname: \xe9\n").expect_err("Latin-1");
-        assert_eq!(latin.line, 2);
+        assert_eq!(decode("a: \u{fffd}".as_bytes()).as_deref(), Ok("a: \u{fffd}"));
+        for (bytes, line) in [
+            (b"a: 1\nname: \xe9\n".to_vec(), 2),
+            (b"a\0:\0 \x001\0".to_vec(), 1),
+            (wide(u16::to_be_bytes, false), 1),
+            // An unpaired surrogate, and half of a character.
+            ([wide(u16::to_le_bytes, true), vec![0, 0xd8, b'a', 0]].concat(), 2),
+            ([wide(u16::to_le_bytes, true), vec![b'a']].concat(), 2),
+        ] {
+            assert_eq!(decode(&bytes).map_err(|why| why.line), Err(line), "{bytes:x?}");
+        }
     }
 }

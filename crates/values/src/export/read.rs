@@ -1,7 +1,7 @@
 //! Reads an export, or the output of `etcdctl get -w json`, one key at a time.
 
 use std::fmt;
-use std::io::{BufReader, Read};
+use std::io::Read;
 
 use anyhow::{anyhow, bail};
 use base64::Engine as _;
@@ -26,8 +26,7 @@ pub fn read(
     file: impl Read,
     each: &mut dyn FnMut(Record) -> anyhow::Result<()>,
 ) -> anyhow::Result<Option<i64>> {
-    let text = unicode::as_utf8(file)?;
-    let mut json = serde_json::Deserializer::from_reader(BufReader::new(text));
+    let mut json = serde_json::Deserializer::from_reader(unicode::as_utf8(file));
     let mut reader =
         Reader { each, place: Place::Start, count: 0, has_values: false, revision: None };
     while reader.place != Place::End {
@@ -52,6 +51,10 @@ fn describe(error: &serde_json::Error) -> String {
         // Column 0 means that the parser has just read a line break, so the error is on the
         // previous line.
         0 if line > 1 => format!("line {}: {why}", line - 1),
+        // UTF-16 without a byte order mark fails at its first or second byte.
+        1 | 2 if line == 1 && error.is_syntax() => {
+            format!("line 1: expected {EXPECTED}, in UTF-8 or with a byte order mark")
+        }
         _ if why == "expected value" && column == 1 => format!("line {line}: expected {EXPECTED}"),
         _ if why == "invalid unicode code point" => {
             format!("line {line}: invalid text; save the file as UTF-8")

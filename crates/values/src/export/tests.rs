@@ -24,12 +24,38 @@ fn encodings_and_line_ends_do_not_change_the_keys() {
     ];
     assert!(sample().is_ascii());
     let typed = sample().replace("\\ud83d\\ude00", "😀").replace('\n', " \r\n\r\n");
-    for text in [sample(), format!("\u{feff}{typed}"), typed] {
+    for text in [sample(), typed] {
+        let marked = format!("\u{feff}{text}");
         assert_eq!(records(&text).expect("valid"), wanted);
+        assert_eq!(records(&marked).expect("valid"), wanted);
         for order in [u16::to_le_bytes, u16::to_be_bytes] {
-            let file: Vec<u8> = text.encode_utf16().flat_map(order).collect();
-            assert_eq!(records(file).expect("valid"), wanted);
+            let wide = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(order));
+            assert_eq!(records(wide(&marked)).expect("valid"), wanted);
+            let why = records(wide(&text)).expect_err("no mark").to_string();
+            assert!(why.ends_with("in UTF-8 or with a byte order mark"), "{why}");
         }
+    }
+}
+
+#[test]
+fn characters_may_cross_the_ends_of_buffers() {
+    let value = "a€😀".repeat(10_000);
+    let text =
+        format!("\u{feff}{}{{\"key\":\"k\",\"value\":\"{value}\"}}{}", header(b"", 5), trailer(1));
+    let wide = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for file in [wide, text.into_bytes()] {
+        assert_eq!(records(file).expect("valid")[0].value, value.as_bytes());
+    }
+}
+
+#[test]
+fn invalid_text_does_not_become_another_key() {
+    let text = format!("\u{feff}{}", sample().replace("\"a\"", "\"~\""));
+    let latin = text.bytes().map(|byte| if byte == b'~' { 0xe9 } else { byte });
+    let units = text.encode_utf16().map(|unit| if unit == u16::from(b'~') { 0xd800 } else { unit });
+    for file in [Vec::from_iter(latin), units.flat_map(u16::to_le_bytes).collect()] {
+        let why = records(file).expect_err("invalid").to_string();
+        assert_eq!(why, "line 2: invalid text; save the file as UTF-8");
     }
 }
 
