@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
 use rustls::ServerConfig;
+use rustls::pki_types::CertificateRevocationListDer;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
 
@@ -17,7 +18,7 @@ use crate::files;
 use crate::identity::{identity, none_spoken, provider, versions};
 use crate::options::Options;
 use crate::own_trust::LostTrust;
-use crate::pem_text::REVOCATION_LIST;
+use crate::pem_text::skipped;
 use crate::revocation::OpenChains;
 use crate::verifier::{Allowed, Clients};
 use crate::watched::{Event, EventCallback, Texts, Watched};
@@ -175,7 +176,11 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
             );
         }
         if !list.is_empty() {
-            files::warn_of_skipped(texts.of(list), REVOCATION_LIST, tell);
+            if let Some(warning) =
+                skipped::<CertificateRevocationListDer>(texts.of(list), "X509 CRL")
+            {
+                tell(Event::Warning(warning));
+            }
             let parsed = Revoked::parse(texts.of(list).text);
             revoked = Arc::new(parsed.map_err(|why| anyhow!("{list}: {why}"))?);
         }

@@ -14,7 +14,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls_native_certs::load_native_certs;
 
 use crate::chain::Trusted;
-use crate::pem_text::{CERTIFICATE, skipped};
 use crate::watched::Event;
 
 /// A PEM text with its name for error messages.
@@ -148,14 +147,11 @@ pub(crate) fn key(Named { name: path, text }: Named<'_>) -> anyhow::Result<Priva
     })
 }
 
-/// Warns of each block with this label that is not read.
-pub(crate) fn warn_of_skipped(pem: Named<'_>, label: &'static str, tell: &dyn Fn(Event)) {
-    skipped(pem, label).iter().for_each(|block| tell(Event::Warning(block.to_string())));
-}
-
 /// The trusted certificates in a PEM text.
 pub(crate) fn trusted(pem: Named<'_>, tell: &dyn Fn(Event)) -> anyhow::Result<Trusted> {
-    warn_of_skipped(pem, CERTIFICATE, tell);
+    if let Some(warning) = pem.skipped_certificates() {
+        tell(Event::Warning(warning));
+    }
     let mut trusted = Trusted::default();
     for cert in chain(pem)? {
         trusted.add(cert).map_err(|why| anyhow!("{}: {why}", pem.name))?;

@@ -14,7 +14,7 @@ use crate::certificate::Certificate;
 use crate::ciphers;
 use crate::files::{self, Named};
 use crate::options::{Options, Version};
-use crate::pem_text::{CERTIFICATE, skipped};
+use crate::pem_text::spoils_first;
 use crate::reasons::rfc3339;
 use crate::watched::Event;
 
@@ -28,11 +28,11 @@ pub(crate) fn identity(
 ) -> anyhow::Result<CertifiedKey> {
     let cert_file = cert.name;
     let key_file = key.name;
-    for block in skipped(cert, CERTIFICATE) {
-        if options.is_of_member && block.spoils_first() {
-            bail!("{block}");
+    if let Some(warning) = cert.skipped_certificates() {
+        if options.is_of_member && spoils_first(cert) {
+            bail!("{warning}");
         }
-        tell(Event::Warning(block.to_string()));
+        tell(Event::Warning(warning));
     }
     let chain = files::chain(cert)?;
     let key = files::key(key)?;

@@ -172,7 +172,7 @@ impl Tls {
             None => None,
         };
         for pem in identity.iter().map(|(cert, _)| cert).chain(&ca) {
-            for warning in named(pem).skipped_certificates() {
+            if let Some(warning) = named(pem).skipped_certificates() {
                 tracing::warn!("{warning}");
             }
         }
