@@ -1,15 +1,14 @@
 //! The JSON gateway over WebSocket. Each incoming message is one request of the call, and each line
 //! of the response is sent as one message.
 
-use std::collections::VecDeque;
-use std::io;
+use std::mem;
 use std::time::Duration;
 
-use crate::json::websocket::{self, Message, Reader};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use etch_rpc::{Handler, PlainBody};
+use futures_util::{SinkExt as _, StreamExt as _, stream};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -19,16 +18,23 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Ver
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{
-    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf,
-};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::body::RequestBody;
 use crate::{JsonHandler, whole};
 
 /// The maximum size of a WebSocket message from a client, in bytes.
 const MAX_MESSAGE: usize = 4 << 20;
+/// Longer responses are sent in several frames. The library copies each frame into a buffer that
+/// it keeps, and moves the rest of that buffer after every partial write.
+const MAX_SENT_FRAME: usize = 1 << 20;
 /// The maximum number of requests queued for the call. The socket is not read while the queue is
 /// full.
 const WAITING: usize = 16;
@@ -90,7 +96,7 @@ impl<H: Handler> JsonHandler<H> {
         let answer = response.headers_mut();
         answer.insert(UPGRADE, HeaderValue::from_static("websocket"));
         answer.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-        if let Ok(accept) = HeaderValue::from_str(&websocket::accept(key)) {
+        if let Ok(accept) = HeaderValue::from_str(&derive_accept_key(key.as_bytes())) {
             answer.insert(SEC_WEBSOCKET_ACCEPT, accept);
         }
         let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).map(HeaderValue::as_bytes);
@@ -107,42 +113,73 @@ impl<H: Handler> JsonHandler<H> {
         let handler = self.clone();
         tokio::task::spawn_local(async move {
             // Ignore connection errors, which affect only this client.
-            let Ok(upgraded) = upgrade.await else { return };
-            let _ = handler.talk(TokioIo::new(upgraded), inner).await;
+            if let Ok(upgraded) = upgrade.await {
+                handler.talk(TokioIo::new(upgraded), inner).await;
+            }
         });
         response
     }
 
     /// Relays messages between the WebSocket and the call, until either ends.
-    pub(super) async fn talk(
-        &self,
-        io: impl AsyncRead + AsyncWrite,
-        head: Parts,
-    ) -> io::Result<()> {
+    pub(super) async fn talk(&self, io: impl AsyncRead + AsyncWrite + Unpin, head: Parts) {
         let (sender, receiver) = mpsc::channel(WAITING);
-        let serving = self.call(&head, RequestBody::from_channel(receiver));
-        let mut serving = Box::pin(serving);
-        let mut talk = WebSocketSession::new(io, sender);
+        let mut serving = Box::pin(self.call(&head, RequestBody::from_channel(receiver)));
+        let mut socket = open(io).await;
         let mut answer: Option<PlainBody> = None;
-        loop {
+        let mut output = Output::default();
+        while !output.is_last {
             tokio::select! {
                 response = &mut serving, if answer.is_none() => answer = Some(response.into_body()),
-                frame = next_frame(&mut answer) => match frame {
-                    Some(data) => talk.say(&data),
-                    None => talk.end(),
+                chunk = next_frame(&mut answer) => match chunk {
+                    Some(chunk) => output.push(&chunk),
+                    None => output.end(),
                 },
-                heard = talk.listen() => heard?,
+                () = receive(&mut socket, &sender, &mut output) => {}
             }
+            // This also sends the library's answer to a ping or to a close frame.
+            let mut messages = stream::iter(output.messages.drain(..).map(Ok));
             tokio::select! {
                 biased;
-                flushed = talk.flush() => flushed?,
+                sent = tokio::time::timeout(WRITE_TIMEOUT, socket.send_all(&mut messages)) => {
+                    output.is_last |= !matches!(sent, Ok(Ok(())));
+                }
                 // A client that has stopped reading must not delay a stop.
-                _ = self.peer.stop.streams_end() => return Ok(()),
-            }
-            if talk.ended {
-                return Ok(());
+                _ = self.peer.stop.streams_end() => return,
             }
         }
+    }
+}
+
+async fn open<IO: AsyncRead + AsyncWrite + Unpin>(io: IO) -> WebSocketStream<IO> {
+    let config = WebSocketConfig::default()
+        // The default would cost 128 KiB for each idle watch.
+        .read_buffer_size(4096)
+        // Unlike the size of a message, that of a frame is checked before its payload is read.
+        .max_frame_size(Some(MAX_MESSAGE))
+        .max_message_size(Some(MAX_MESSAGE));
+    WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await
+}
+
+/// Reads one message, and passes a request on to the call. Cancel-safe.
+async fn receive<IO: AsyncRead + AsyncWrite + Unpin>(
+    socket: &mut WebSocketStream<IO>,
+    call: &mpsc::Sender<Bytes>,
+    output: &mut Output,
+) {
+    // A call that accepts no more requests may still respond. Then discard the requests and keep
+    // reading, to notice when the client disconnects.
+    let permit = call.reserve().await;
+    match socket.next().await {
+        Some(Ok(request @ (Message::Text(_) | Message::Binary(_)))) => {
+            if let Ok(permit) = permit {
+                permit.send([&request.into_data()[..], b"\n"].concat().into());
+            }
+        }
+        Some(Ok(Message::Close(_))) | None => output.is_last = true,
+        Some(Ok(_)) => {}
+        Some(Err(Error::Capacity(_))) => output.close(CloseCode::Size),
+        Some(Err(Error::Utf8(_))) => output.close(CloseCode::Invalid),
+        Some(Err(_)) => output.close(CloseCode::Protocol),
     }
 }
 
@@ -157,114 +194,54 @@ async fn next_frame(answer: &mut Option<PlainBody>) -> Option<Bytes> {
     }
 }
 
-/// The state of one WebSocket connection.
-struct WebSocketSession<IO> {
-    read: ReadHalf<IO>,
-    write: WriteHalf<IO>,
-    frames: Reader,
-    buffer: BytesMut,
-    /// Received requests that have not been passed to the call's channel yet.
-    waiting: VecDeque<Bytes>,
-    /// The channel that passes requests to the call.
-    sender: mpsc::Sender<Bytes>,
+/// What is to be sent to the client.
+#[derive(Default)]
+struct Output {
+    messages: Vec<Message>,
     /// The incomplete last line of the response.
-    line: BytesMut,
-    /// Frames that are to be written.
-    out: Vec<u8>,
-    /// Whether the connection closes once `out` has been written.
-    ended: bool,
+    line: Vec<u8>,
+    /// Whether the connection closes once `messages` have been sent.
+    is_last: bool,
 }
 
-impl<IO: AsyncRead + AsyncWrite> WebSocketSession<IO> {
-    fn new(io: IO, sender: mpsc::Sender<Bytes>) -> Self {
-        let (read, write) = tokio::io::split(io);
-        Self {
-            read,
-            write,
-            frames: Reader::new(MAX_MESSAGE),
-            buffer: BytesMut::with_capacity(4096),
-            waiting: VecDeque::new(),
-            sender,
-            line: BytesMut::new(),
-            out: Vec::new(),
-            ended: false,
-        }
-    }
-
-    /// Passes one waiting request to the call or, if none is waiting, reads from the socket.
-    /// Cancel-safe.
-    async fn listen(&mut self) -> io::Result<()> {
-        if !self.waiting.is_empty() {
-            match self.sender.reserve().await {
-                Ok(permit) => {
-                    if let Some(request) = self.waiting.pop_front() {
-                        permit.send(request);
-                    }
-                }
-                // The call accepts no more requests, but may still respond. Discard the requests
-                // and keep reading, to notice when the client disconnects.
-                Err(_) => self.waiting.clear(),
+impl Output {
+    /// Adds a chunk of the response. Each complete line becomes a text message.
+    fn push(&mut self, chunk: &[u8]) {
+        for (at, part) in chunk.split(|byte| *byte == b'\n').enumerate() {
+            if at > 0 {
+                self.end_line();
             }
-            return Ok(());
-        }
-        if self.read.read_buf(&mut self.buffer).await? == 0 {
-            self.ended = true;
-            return Ok(());
-        }
-        self.frames.push(&self.buffer.split());
-        while !self.ended {
-            match self.frames.take_next() {
-                Ok(None) => break,
-                Ok(Some(Message::Data(mut data))) => {
-                    data.push(b'\n');
-                    self.waiting.push_back(data.into());
-                }
-                Ok(Some(Message::Ping(content))) => websocket::pong(&content, &mut self.out),
-                Ok(Some(Message::Close(code))) => self.close(code),
-                Err(broken) => self.close(Some(broken.0)),
-            }
-        }
-        Ok(())
-    }
-
-    /// Buffers response bytes, and queues each complete line as a WebSocket text message.
-    fn say(&mut self, data: &[u8]) {
-        // A long line arrives in many chunks, so search only the new bytes for a newline.
-        let mut searched = self.line.len();
-        self.line.extend_from_slice(data);
-        while let Some(at) = self.line[searched..].iter().position(|c| *c == b'\n') {
-            let end = searched + at;
-            let line = self.line.split_to(end + 1);
-            websocket::text(&line[..end], &mut self.out);
-            searched = 0;
+            self.line.extend_from_slice(part);
         }
     }
 
-    /// Queues the incomplete last line, if any, and then a close frame.
+    fn end_line(&mut self) {
+        let mut rest = Bytes::from(mem::take(&mut self.line));
+        let mut kind = Data::Text;
+        while !rest.is_empty() {
+            let payload = rest.split_to(rest.len().min(MAX_SENT_FRAME));
+            let frame = Frame::message(payload, OpCode::Data(kind), rest.is_empty());
+            self.messages.push(Message::Frame(frame));
+            kind = Data::Continue;
+        }
+    }
+
+    /// Adds the incomplete last line, if any, and then a close frame.
     fn end(&mut self) {
-        if !self.line.is_empty() {
-            websocket::text(&self.line.split(), &mut self.out);
-        }
-        self.close(Some(1000));
+        self.end_line();
+        self.close(CloseCode::Normal);
     }
 
-    fn close(&mut self, code: Option<u16>) {
-        websocket::close(code, &mut self.out);
-        self.ended = true;
-    }
-
-    async fn flush(&mut self) -> io::Result<()> {
-        let out = std::mem::take(&mut self.out);
-        let writing = async {
-            self.write.write_all(&out).await?;
-            self.write.flush().await
-        };
-        tokio::time::timeout(WRITE_TIMEOUT, writing).await?
+    fn close(&mut self, code: CloseCode) {
+        self.messages.push(Message::Close(Some(CloseFrame { code, reason: "".into() })));
+        self.is_last = true;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncWriteExt as _, duplex};
+
     use super::*;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
@@ -284,21 +261,65 @@ mod tests {
         assert_eq!(of(&[("sec-websocket-protocol", "json")]), None);
     }
 
-    #[tokio::test]
+    /// Reads `bytes` for a call that accepts no requests, until the connection ends. The client
+    /// disconnects after the bytes if `leaves`. Returns the code of the server's close frame.
+    async fn close_code(bytes: &[u8], leaves: bool) -> Option<CloseCode> {
+        let (mut client, io) = duplex(bytes.len());
+        client.write_all(bytes).await.expect("room");
+        let _client = (!leaves).then_some(client);
+        let (mut socket, call, mut output) =
+            (open(io).await, mpsc::channel(1).0, Output::default());
+        while !output.is_last {
+            let step = receive(&mut socket, &call, &mut output);
+            tokio::time::timeout(WRITE_TIMEOUT, step).await.expect("the end is noticed");
+        }
+        match output.messages.pop()? {
+            Message::Close(frame) => frame.map(|frame| frame.code),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The header of a client's frame, with a mask of zeros.
+    fn header(first: u8, len: usize) -> Vec<u8> {
+        [&[first, 0xff][..], &(len as u64).to_be_bytes(), &[0; 4]].concat()
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_client_that_goes_is_noticed_when_the_call_takes_no_more() {
-        let (mut client, io) = tokio::io::duplex(1024);
-        let (sender, receiver) = mpsc::channel(1);
-        let mut talk = WebSocketSession::new(io, sender);
-        drop(receiver);
-        // A text frame with the payload `{}` and a mask of zeros.
-        client.write_all(&[0x81, 0x82, 0, 0, 0, 0, b'{', b'}']).await.expect("room");
-        drop(client);
-        let gone = async {
-            while !talk.ended {
-                talk.listen().await.expect("a good connection");
-            }
-        };
-        tokio::time::timeout(WRITE_TIMEOUT, gone).await.expect("noticed");
+        let bytes = [header(0x81, 2), b"{}".to_vec()].concat();
+        assert_eq!(close_code(&bytes, true).await, Some(CloseCode::Protocol));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_that_is_too_large_or_invalid_ends_the_connection() {
+        let full = [header(0x02, MAX_MESSAGE), vec![0; MAX_MESSAGE]].concat();
+        for (bytes, code) in [
+            // The payload never arrives.
+            (header(0x81, MAX_MESSAGE + 1), CloseCode::Size),
+            ([full, header(0x00, 1), vec![0]].concat(), CloseCode::Size),
+            ([header(0x81, 1), vec![0xff]].concat(), CloseCode::Invalid),
+            (b"\x81\x01x".to_vec(), CloseCode::Protocol),
+        ] {
+            assert_eq!(close_code(&bytes, false).await, Some(code));
+        }
+    }
+
+    #[tokio::test]
+    async fn each_line_of_the_response_is_one_message() {
+        let long = "€".repeat(MAX_SENT_FRAME);
+        let mut output = Output::default();
+        for chunk in ["a\nb", "c\n", &long, "\nd"] {
+            output.push(chunk.as_bytes());
+        }
+        output.end();
+        let (client, io) = duplex(2 * long.len());
+        let mut messages = stream::iter(output.messages.into_iter().map(Ok));
+        open(io).await.send_all(&mut messages).await.expect("room");
+        let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
+        for line in ["a", "bc", &long, "d"] {
+            assert!(client.next().await.expect("open").expect("valid") == Message::text(line));
+        }
+        assert!(client.next().await.expect("open").expect("valid").is_close());
     }
 
     #[test]

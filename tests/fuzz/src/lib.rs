@@ -49,7 +49,6 @@ pub const TARGETS: &[Target] = &[
     targets::config::URLS,
     targets::port::HTTP1,
     targets::json::JSON,
-    targets::json::SOCKET,
     targets::peer::TARGET,
     targets::port::HTTP2,
     targets::port::GRPC,

@@ -1,5 +1,5 @@
 //! The JSON form of the API, compatible with grpc-gateway: routes, conversion between JSON and
-//! protobuf, error bodies, the OpenAPI document, and WebSocket frames. This module does no I/O.
+//! protobuf, error bodies and the OpenAPI document. This module does no I/O.
 
 mod number;
 mod openapi;
@@ -9,7 +9,6 @@ mod scan;
 mod schema;
 mod text;
 mod token;
-pub mod websocket;
 mod write;
 
 pub use openapi::document;

@@ -1,7 +1,6 @@
-//! JSON on the client port: streams of values, the messages that they encode, and WebSocket frames.
+//! JSON on the client port: streams of values, and the messages that they encode.
 //! A decoded message must survive a round trip through JSON.
 
-use etch_transcode::json::websocket::{self, Reader};
 use etch_transcode::json::{Gateway, Spaces, Values, to_json, to_wire};
 
 use crate::Target;
@@ -9,10 +8,6 @@ use crate::Target;
 /// The first byte selects the route, and the size of the chunks in which the body arrives. The rest
 /// is the body.
 pub const JSON: Target = Target { name: "json", run, seeds, memory: 64 << 20 };
-
-/// The first byte selects the size of the chunks in which the remaining bytes arrive.
-pub const SOCKET: Target =
-    Target { name: "websocket", run: socket, seeds: socket_seeds, memory: 16 << 20 };
 
 thread_local! {
     static GATEWAY: Gateway = Gateway::new();
@@ -57,32 +52,4 @@ fn seeds() -> Vec<Vec<u8>> {
     (0..51)
         .map(|route: u8| [&[route], bodies[usize::from(route) % bodies.len()]].concat())
         .collect()
-}
-
-fn socket(input: &[u8]) {
-    let Some((first, rest)) = input.split_first() else { return };
-    let mut reader = Reader::new(1 << 16);
-    for piece in rest.chunks(usize::from(*first) + 1) {
-        reader.push(piece);
-        while let Ok(Some(message)) = reader.take_next() {
-            let mut out = Vec::new();
-            match message {
-                websocket::Message::Data(data) => websocket::text(&data, &mut out),
-                websocket::Message::Ping(content) => websocket::pong(&content, &mut out),
-                websocket::Message::Close(code) => websocket::close(code, &mut out),
-            }
-            assert!(out.len() >= 2, "a frame has a head");
-        }
-    }
-}
-
-fn socket_seeds() -> Vec<Vec<u8>> {
-    let frames: [&[u8]; 5] = [
-        &[0x81, 0x83, 1, 2, 3, 4, b'a' ^ 1, b'b' ^ 2, b'c' ^ 3],
-        &[0x01, 0x81, 0, 0, 0, 0, b'a', 0x80, 0x81, 0, 0, 0, 0, b'b'],
-        &[0x89, 0x80, 0, 0, 0, 0, 0x8a, 0x80, 0, 0, 0, 0],
-        &[0x88, 0x82, 0, 0, 0, 0, 0x03, 0xe8],
-        &[0x82, 0xfe, 0x00, 0x02, 0, 0, 0, 0, b'x', b'y'],
-    ];
-    frames.iter().map(|frame| [&[0], *frame].concat()).collect()
 }

@@ -1,5 +1,0 @@
-//! Runs the target `websocket` of `etch_fuzz` under cargo-fuzz.
-
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| etch_fuzz::run("websocket", input));
