@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};
 use crate::note::{Note, NoteKind};
+use crate::parse::letters;
 use crate::table::{self, A_SIZE, Flag, Kind};
 use crate::tls::demand;
 use crate::{Config, extension, redact, urls};
@@ -76,18 +77,41 @@ pub(super) fn apply(
 }
 
 /// Reports the keys after the first YAML document. etcd ignores that text, even if it is invalid, so
-/// a start reports only etch's own settings.
+/// a start reports only etch's own settings and demands for certificates.
 fn note_later_documents(path: &str, text: &str, is_check: bool, notes: &mut Vec<Note>) {
     for document in yaml::documents(text).map_while(Result::ok).skip(1) {
         let Value::Keys(entries) = &document.value else { continue };
-        for (key, _) in entries {
+        for (key, value) in entries {
             let name = key.text.to_lowercase();
+            note_unread_demand(path, &name, key.line, value, notes);
             if is_check || table::find(&name).is_some_and(|flag| !flag.is_in_etcd) {
                 let why =
                     format!("{path}:{}: {name}: only the first YAML document is read", key.line);
                 notes.push(extension::ignored(&name, &why));
             }
         }
+    }
+}
+
+/// Records an ignored key that demands certificates, also if the key or its section is misspelt.
+fn note_unread_demand(file: &str, path: &str, line: usize, node: &Node, notes: &mut Vec<Note>) {
+    let name = demand::plain_name(path);
+    // Other unknown sections may only define YAML anchors.
+    let Some(side) = ["client", "peer"].into_iter().find(|side| name.starts_with(side)) else {
+        return;
+    };
+    match &node.value {
+        Value::Keys(entries) => entries.iter().for_each(|(key, value)| {
+            note_unread_demand(file, &format!("{path}.{}", key.text), key.line, value, notes);
+        }),
+        Value::Scalar(text)
+            if scalar::boolean(text) == Some(true)
+                && name.ends_with(&letters(demand::OF_CLIENTS)) =>
+        {
+            let flag = if side == "peer" { demand::OF_PEERS } else { demand::OF_CLIENTS };
+            demand::note_unread(flag, &format!("{file}:{line}: {}", redact::key(path)), notes);
+        }
+        _ => {}
     }
 }
 
@@ -141,7 +165,7 @@ impl Reader<'_> {
             };
             if let Some((line, ignored)) = &key.duplicate {
                 if group.is_none() && matches!(ignored.value, Value::Keys(_)) {
-                    self.note_unread_demand(&path, *line, ignored);
+                    note_unread_demand(self.path, &path, *line, ignored, self.notes);
                 }
                 let why = format!("this key is also in line {line}, which is ignored");
                 self.note(NoteKind::MisplacedKey, key.line, &path, &why);
@@ -177,33 +201,11 @@ impl Reader<'_> {
                         group.is_strict && !restricts_nothing(&name, &value.value, entries)
                     });
                     self.unknown(strict, key.line, &redact::key(&path))?;
-                    self.note_unread_demand(&path, key.line, value);
+                    note_unread_demand(self.path, &path, key.line, value, self.notes);
                 }
             }
         }
         Ok(())
-    }
-
-    /// Records an ignored key that demands certificates, also in a misspelt or repeated section, or with underscores.
-    fn note_unread_demand(&mut self, path: &str, line: usize, node: &Node) {
-        // Other unknown sections may only define YAML anchors.
-        let Some(side) = ["client", "peer"].into_iter().find(|side| path.starts_with(side)) else {
-            return;
-        };
-        match &node.value {
-            Value::Keys(entries) => entries.iter().for_each(|(key, value)| {
-                self.note_unread_demand(&format!("{path}.{}", key.text), key.line, value);
-            }),
-            Value::Scalar(text)
-                if scalar::boolean(text) == Some(true)
-                    && path.replace('_', "-").ends_with(demand::OF_CLIENTS) =>
-            {
-                let flag = if side == "peer" { demand::OF_PEERS } else { demand::OF_CLIENTS };
-                let place = format!("{}:{line}: {}", self.path, redact::key(path));
-                demand::note_unread(flag, &place, self.notes);
-            }
-            _ => {}
-        }
     }
 
     fn set_flag(&mut self, key: &str, flag: &Flag, node: &Node) -> Result<(), FileError> {

@@ -157,7 +157,6 @@ fn load_unredacted(
                 Err(anyhow!(error))
             }
             Ok(()) => {
-                tls::demand::note_hidden(&command_line, env, notes);
                 if config.check_config {
                     check::note_hidden(&config, &command_line, &env_file, notes);
                 }
@@ -165,6 +164,7 @@ fn load_unredacted(
             }
         }
     };
+    tls::demand::note_outside_file(&config, &command_line, env, notes);
     config.auto_join.imply_by_file();
     let mut ignored = match read {
         Ok(()) => unapplied::find(&mut config, &command_line, env, notes),

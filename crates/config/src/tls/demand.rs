@@ -4,11 +4,12 @@
 //! the certificates of all the system's CAs if no CA file is named.
 
 use anyhow::bail;
+use etch_gotext::parse_bool;
 use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::note::{Note, NoteKind};
-use crate::parse::variable;
+use crate::parse::{letters, variable};
 use crate::{Config, Tls, Url};
 
 /// The flags that demand certificates.
@@ -22,19 +23,36 @@ pub(crate) fn note_unread(flag: &str, place: &str, notes: &mut Vec<Note>) {
     notes.push(Note { kind: NoteKind::UnreadDemand, ..note });
 }
 
-/// Records the demands in flags and variables, which a configuration file hides. `command_line`
-/// holds only the values from the command line.
-pub(crate) fn note_hidden(command_line: &Config, env: &[(String, String)], notes: &mut Vec<Note>) {
+/// Returns the letters of a key or variable, without a prefix such as `etcd_`.
+pub(crate) fn plain_name(name: &str) -> String {
+    letters(name).trim_start_matches("etcd").trim_start_matches("etch").to_owned()
+}
+
+/// Records the demands in misspelt variables, and in the flags and variables that a configuration
+/// file hides. `command_line` holds only the values from the command line.
+pub(crate) fn note_outside_file(
+    config: &Config,
+    command_line: &Config,
+    env: &[(String, String)],
+    notes: &mut Vec<Note>,
+) {
+    let has_file = !config.config_file.is_empty();
     for (flag, tls) in [(OF_CLIENTS, &command_line.client_tls), (OF_PEERS, &command_line.peer_tls)]
     {
-        let name = variable(flag);
-        let is_on = |(key, value): &(String, String)| {
-            *key == name && etch_gotext::parse_bool(value).is_ok_and(|is_on| is_on)
-        };
-        if tls.options.client_cert_auth {
+        if has_file && tls.options.client_cert_auth {
             note_unread(flag, &format!("--{flag} beside a configuration file"), notes);
-        } else if env.iter().any(is_on) {
-            note_unread(flag, &format!("{name} beside a configuration file"), notes);
+        }
+        // A variable without a prefix belongs to another program.
+        let spellings = ["etcd", "etch"].map(|prefix| format!("{prefix}{}", letters(flag)));
+        for (name, value) in env {
+            if !spellings.contains(&letters(name)) || !parse_bool(value).is_ok_and(|is_on| is_on) {
+                continue;
+            }
+            if has_file {
+                note_unread(flag, &format!("{name} beside a configuration file"), notes);
+            } else if *name != variable(flag) {
+                note_unread(flag, name, notes);
+            }
         }
     }
 }
@@ -42,20 +60,26 @@ pub(crate) fn note_hidden(command_line: &Config, env: &[(String, String)], notes
 /// Fails if certificates are demanded for a TLS port, but no CA is named for them.
 pub(crate) fn check(config: &Config, notes: &[Note]) -> anyhow::Result<()> {
     if config.client_side_urls().any(Url::is_tls) {
-        check_side(&config.client_tls, "client", OF_CLIENTS, notes)?;
+        check_side(config, &config.client_tls, "client", OF_CLIENTS, notes)?;
     }
     if config.listen_peer_urls.iter().any(Url::is_tls) {
-        check_side(&config.peer_tls, "peer", OF_PEERS, notes)?;
+        check_side(config, &config.peer_tls, "peer", OF_PEERS, notes)?;
     }
     Ok(())
 }
 
-fn check_side(tls: &Tls, side: &str, flag: &str, notes: &[Note]) -> anyhow::Result<()> {
+fn check_side(
+    config: &Config,
+    tls: &Tls,
+    side: &str,
+    flag: &str,
+    notes: &[Note],
+) -> anyhow::Result<()> {
     if tls.is_self_signed() || !tls.options.trusted_ca_file.is_empty() {
         return Ok(());
     }
+    let ca_flag = flag.replace(OF_CLIENTS, "trusted-ca-file");
     if tls.options.client_cert_auth {
-        let ca_flag = flag.replace(OF_CLIENTS, "trusted-ca-file");
         bail!(
             "--{flag} without --{ca_flag} would admit the certificates of every CA that the system trusts; \
              name your CA's file, or the system's bundle if you want those CAs"
@@ -63,9 +87,15 @@ fn check_side(tls: &Tls, side: &str, flag: &str, notes: &[Note]) -> anyhow::Resu
     }
     let mut unread = notes.iter().filter(|note| note.kind == NoteKind::UnreadDemand);
     if let Some(note) = unread.find(|note| note.text("flag") == flag) {
+        let advice = if config.config_file.is_empty() {
+            format!("set {} and {}", variable(flag), variable(&ca_flag))
+        } else {
+            format!(
+                "put client-cert-auth and trusted-ca-file into the section {side}-transport-security"
+            )
+        };
         bail!(
-            "{} has no effect, so the {side} port would ask for no certificate; put client-cert-auth and \
-             trusted-ca-file into the section {side}-transport-security, or remove the setting",
+            "{} has no effect, so the {side} port would ask for no certificate; {advice}, or remove the setting",
             note.text("place")
         );
     }
@@ -122,6 +152,7 @@ mod tests {
                     String::new(),
                     ":1: ",
                 ),
+                (&*format!("{}: true\n", name.to_lowercase()), "", String::new(), ":1: "),
                 ("", "", format!("--{flag}"), "beside a configuration file"),
                 ("", "client-cert-auth: false", format!("{name}=true"), name.as_str()),
             ] {
@@ -151,6 +182,41 @@ mod tests {
             assert_eq!(refusal(&file, &format!("--{flag}=false")), None);
             assert_eq!(refusal(&file, &format!("{name}=false")), None);
         }
+    }
+
+    #[test]
+    fn a_demand_in_a_later_document_is_not_read() {
+        let first =
+            format!("{CLIENT}client-transport-security: {{cert-file: c, key-file: k}}\n---\n");
+        for later in
+            ["client-cert-auth: true", "client-transport-security: {client-cert-auth: true}"]
+        {
+            let file = format!("{first}{later}");
+            assert!(refusal(&file, "").is_some_and(|why| why.contains(":5: ")), "{later}");
+            assert_eq!(refusal(&file.replace("true", "false"), ""), None);
+            assert_eq!(
+                refusal(&file.replace("key-file: k", "key-file: k, trusted-ca-file: a"), ""),
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn a_demand_in_a_misspelt_variable_is_not_read() {
+        let args = [
+            "--listen-client-urls=https://127.0.0.1:1",
+            "--advertise-client-urls=https://127.0.0.1:1",
+            "--cert-file=c",
+            "--key-file=k",
+        ];
+        for name in ["etcd_client_cert_auth", "ETCH_CLIENT_CERT_AUTH"] {
+            let loaded = run(&args, &[(name, "true")]).0;
+            let is_clear =
+                |why: &str| why.starts_with(name) && why.contains("ETCD_TRUSTED_CA_FILE");
+            assert!(matches!(&loaded, Loaded::Refuse(why) if is_clear(why)), "{loaded:?}");
+            assert!(matches!(run(&args, &[(name, "false")]).0, Loaded::Serve(..)));
+        }
+        assert!(matches!(run(&args, &[("CLIENT_CERT_AUTH", "true")]).0, Loaded::Serve(..)));
     }
 
     #[test]
