@@ -5,6 +5,8 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use slab::Slab;
+
 use crate::codec::frame::Reason;
 use crate::codec::streams::Key;
 use crate::responder::Inner;
@@ -17,15 +19,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Tracks the deadlines of one connection's unary calls.
 #[derive(Default)]
 pub(crate) struct Deadlines {
-    slots: Vec<Slot>,
-    free: Vec<usize>,
+    slots: Slab<Slot>,
     /// A lower bound of the earliest deadline.
     next: Option<Instant>,
     looked: Option<Instant>,
 }
 
 enum Slot {
-    Free,
     Open(Waits),
     /// The call has expired and was ended. The slot stays reserved until its owner releases it.
     Over,
@@ -60,22 +60,12 @@ impl Deadlines {
 
     /// Frees the slot of a response that was sent or abandoned.
     pub(crate) fn sent(&mut self, slot: usize) {
-        self.slots[slot] = Slot::Free;
-        self.free.push(slot);
+        self.slots.remove(slot);
     }
 
     fn put(&mut self, at: Instant, open: Slot) -> usize {
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
-        match self.free.pop() {
-            Some(slot) => {
-                self.slots[slot] = open;
-                slot
-            }
-            None => {
-                self.slots.push(open);
-                self.slots.len() - 1
-            }
-        }
+        self.slots.insert(open)
     }
 
     /// Records that the request is complete.
@@ -104,8 +94,7 @@ impl Deadlines {
     /// Frees `slot` and returns its call, so that the caller can answer it. Returns `None` if the
     /// call has expired and was ended.
     pub(crate) fn take(&mut self, slot: usize) -> Option<Inner> {
-        self.free.push(slot);
-        match std::mem::replace(&mut self.slots[slot], Slot::Free) {
+        match self.slots.remove(slot) {
             Slot::Open(open) => Some(open.inner),
             _ => None,
         }
@@ -125,11 +114,11 @@ impl Deadlines {
         }
         self.looked = Some(now);
         self.next = None;
-        for slot in &mut self.slots {
+        for (_, slot) in &mut self.slots {
             let at = match slot {
                 Slot::Open(open) => open.at,
                 Slot::Sending(at, ..) => *at,
-                Slot::Free | Slot::Over => continue,
+                Slot::Over => continue,
             };
             if at > now {
                 self.next = Some(self.next.map_or(at, |next| next.min(at)));
@@ -138,7 +127,7 @@ impl Deadlines {
             match std::mem::replace(slot, Slot::Over) {
                 Slot::Open(open) => over.push(Open::Waits(open)),
                 Slot::Sending(_, shared, key) => over.push(Open::Sending(shared, key)),
-                Slot::Free | Slot::Over => {}
+                Slot::Over => {}
             }
         }
         over

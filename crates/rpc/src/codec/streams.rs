@@ -6,6 +6,7 @@ use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
+use slab::Slab;
 
 use super::item::Item;
 use super::window::Refill;
@@ -24,7 +25,7 @@ pub(crate) struct Key {
 /// one side has reset it.
 #[derive(Default)]
 pub(crate) struct Stream {
-    /// The HTTP/2 stream ID, or 0 while the slot is free.
+    /// The HTTP/2 stream ID.
     pub(crate) id: u32,
     /// Whether the client has sent END_STREAM.
     pub(crate) recv_ended: bool,
@@ -178,14 +179,13 @@ const KEPT: usize = 256;
 
 /// The streams that are open.
 pub(crate) struct Streams {
-    slots: Vec<Stream>,
-    free: Vec<u32>,
+    slots: Slab<Stream>,
     ids: HashMap<u32, u32, ByNumber>,
 }
 
 impl Streams {
     pub(crate) fn new() -> Streams {
-        Streams { slots: Vec::new(), free: Vec::new(), ids: HashMap::with_hasher(ByNumber::new()) }
+        Streams { slots: Slab::new(), ids: HashMap::with_hasher(ByNumber::new()) }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -194,16 +194,7 @@ impl Streams {
 
     pub(crate) fn insert(&mut self, stream: Stream) -> Key {
         let id = stream.id;
-        let slot = match self.free.pop() {
-            Some(slot) => {
-                self.slots[slot as usize] = stream;
-                slot
-            }
-            None => {
-                self.slots.push(stream);
-                self.slots.len() as u32 - 1
-            }
-        };
+        let slot = self.slots.insert(stream) as u32;
         self.ids.insert(id, slot);
         Key { slot, id }
     }
@@ -221,23 +212,20 @@ impl Streams {
     }
 
     pub(crate) fn remove(&mut self, key: Key) -> Option<Stream> {
-        let stream = std::mem::take(self.get(key)?);
+        self.get(key)?;
+        let stream = self.slots.remove(key.slot as usize);
         self.ids.remove(&key.id);
-        if self.ids.is_empty() && self.slots.len() > KEPT {
+        if self.ids.is_empty() && self.slots.capacity() > KEPT {
             // Frees the memory after a burst.
-            self.slots = Vec::new();
-            self.free = Vec::new();
+            self.slots = Slab::new();
             self.ids.shrink_to(KEPT);
-        } else {
-            self.free.push(key.slot);
         }
         Some(stream)
     }
 
     pub(crate) fn all(&mut self) -> impl Iterator<Item = (Key, &mut Stream)> {
-        let numbered = self.slots.iter_mut().enumerate();
-        numbered
-            .filter(|(_, stream)| stream.id != 0)
+        self.slots
+            .iter_mut()
             .map(|(slot, stream)| (Key { slot: slot as u32, id: stream.id }, stream))
     }
 }

@@ -37,6 +37,7 @@ use etch_rpc::{CallInfo, MessageBuf, Payload, Stats, Status};
 use etch_state::auth::CachedView;
 use etch_state::mvcc::{RangeReply, read_status};
 use etch_state::watch::Doorbell;
+use slab::Slab;
 use tokio::sync::{Notify, Semaphore};
 
 use self::catch_up::CatchUps;
@@ -96,8 +97,7 @@ pub struct NetThreadState {
     outbox: RefCell<Vec<Command>>,
     /// Linearizable reads, batched until the next flush, which requests one read index for all.
     reads: RefCell<Vec<(Call, CallInfo, Read)>>,
-    waiting: RefCell<Vec<Option<Waiter>>>,
-    free: RefCell<Vec<usize>>,
+    waiting: RefCell<Slab<Waiter>>,
     buffer: RefCell<MessageBuf>,
     doorbell: Arc<Doorbell>,
     streams: StreamWakers,
@@ -187,7 +187,6 @@ impl NetThreadState {
             outbox: RefCell::default(),
             reads: RefCell::default(),
             waiting: RefCell::default(),
-            free: RefCell::default(),
             buffer: RefCell::new(MessageBuf::with_capacity(RESPONSE_BUFFER_BYTES)),
             doorbell,
             streams: StreamWakers::default(),

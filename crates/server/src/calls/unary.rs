@@ -175,25 +175,14 @@ impl NetThreadState {
 
     /// Parks a waiter in a slot until its result arrives.
     fn wait(&self, waiting: Waiter, ended: Option<Arc<CallEnded>>) -> Caller {
-        let mut slots = self.waiting.borrow_mut();
-        let slot = match self.free.borrow_mut().pop() {
-            Some(slot) => {
-                slots[slot] = Some(waiting);
-                slot
-            }
-            None => {
-                slots.push(Some(waiting));
-                slots.len() - 1
-            }
-        };
+        let slot = self.waiting.borrow_mut().insert(waiting);
         Caller::Net { thread: self.number, slot, ended }
     }
 
     /// Delivers the node's results to their waiters.
     pub fn deliver(&self, outcomes: &mut Vec<(usize, Outcome)>) {
         for (slot, outcome) in outcomes.drain(..) {
-            let Some(waiting) = self.waiting.borrow_mut()[slot].take() else { continue };
-            self.free.borrow_mut().push(slot);
+            let Some(waiting) = self.waiting.borrow_mut().try_remove(slot) else { continue };
             match waiting {
                 Waiter::Call(mut call) => {
                     if let Err(error) = outcome {
