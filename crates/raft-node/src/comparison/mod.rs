@@ -4,6 +4,7 @@
 
 mod judge;
 mod origin;
+mod round;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -12,8 +13,9 @@ use etch_state::digest::{Digest, Digests};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-pub use self::judge::{Judge, Method, Round, Verdict};
+pub use self::judge::{Judge, Method};
 pub use self::origin::{Copied, OUTVOTED, OUTVOTED_TEXT, Origin};
+pub use self::round::{Round, Verdict};
 pub use self::search::Search;
 
 /// A part of the replicated state that is compared separately. Only a difference in the keys can make
