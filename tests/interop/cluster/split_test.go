@@ -226,6 +226,39 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	s.Args = []string{"--wal-dir=" + restored}
 	s.Start(t)
 	hasKey(t, s, "a")
+
+	// The log of the first restore has the same IDs and the same snapshot as the log of a second restore.
+	harness.OK[*clientv3.DeleteResponse](t)(harness.NewClient(t, s).Delete(t.Context(), "a"))
+	s.Stop(t, syscall.SIGTERM)
+	second := filepath.Join(t.TempDir(), "wal")
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup, "--wal-dir="+second), "exit status 0")
+	if d, _ := harness.Doctor(t, s.Dir, "--wal-dir", restored); d.SeverityOf("old-log") != "error" {
+		t.Errorf("doctor after the second restore: %+v", d)
+	}
+	harness.EndsWith(t, s, "is older than the restore")
+	harness.Fine(t, os.RemoveAll(restored))
+	harness.Fine(t, os.Rename(second, restored))
+	s.Start(t)
+	hasKey(t, s, "a")
+}
+
+// TestRestartOfARestoreBeforeItsFirstCommit: the log has grown but the database has not, as with an old log.
+func TestRestartOfARestoreBeforeItsFirstCommit(t *testing.T) {
+	t.Parallel()
+	log := "--wal-dir=" + filepath.Join(t.TempDir(), "wal")
+	s := harness.StartServer(t, "etch")
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup, log), "exit status 0")
+	database := filepath.Join(s.Dir, "member", "snap", "db")
+	restored := harness.OK[[]byte](t)(os.ReadFile(database))
+	s.Args = []string{log}
+	s.Start(t)
+	putKey(t, s, "a")
+	s.Stop(t, syscall.SIGKILL)
+	harness.Fine(t, os.WriteFile(database, restored, 0o600))
+	s.Start(t)
+	hasKey(t, s, "a")
 }
 
 // TestNoEmptyClusterBesideTheData: Debian's etcd has its data in /var/lib/etcd/default, and etch's service in /var/lib/etcd.

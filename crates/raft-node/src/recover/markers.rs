@@ -9,6 +9,7 @@ use etch_state::members::Member;
 use super::directory::exists;
 use super::error::at;
 use super::{RecoverError, Recovery};
+use crate::restore::RESTORED;
 
 /// An empty file that exists from a start with `--force-new-cluster` until a start without that flag.
 const FORCED: &str = "forced";
@@ -26,6 +27,16 @@ impl Recovery {
     /// Durably records that the checksums in the database are no sign of a start, or deletes that record.
     pub fn set_never_started(&self, disk: &dyn Disk, is_set: bool) -> Result<(), RecoverError> {
         set(disk, &self.member_dir().join(NEVER_STARTED), is_set)
+    }
+
+    /// Whether a restore has written its log outside of `member`, and etch has not opened the directory since.
+    pub(crate) fn is_restore_unopened(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        exists(disk, &self.member_dir().join(RESTORED))
+    }
+
+    /// Durably records that the log may grow from now on.
+    pub(super) fn set_restore_opened(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        set(disk, &self.member_dir().join(RESTORED), false)
     }
 
     /// Whether the previous start had `--force-new-cluster`.

@@ -1,7 +1,7 @@
-//! Finds a restore that was made without the member's `--wal-dir`.
+//! Finds a restore that was made without the member's `--wal-dir`, or with another one.
 //!
-//! Such a restore writes its log to `member/wal`. The log from before the restore can have the same
-//! IDs and indexes, so the member would apply the old entries to the restored database.
+//! The log from before such a restore can have the same IDs and indexes, so the member would apply
+//! the old entries to the restored database.
 
 use std::path::{Path, PathBuf};
 
@@ -33,23 +33,31 @@ impl Recovery {
         (is_other && offline::consistent_index(&database).ok()? == restored.index).then_some(place)
     }
 
-    /// Fails if the directory was restored, but the log in `--wal-dir` begins before any snapshot, at the index 0. The
-    /// log of a restore records the restore's snapshot, so that log is older. `applied` is the database's index.
+    /// Fails if the directory was restored, but the log in `--wal-dir` is older than that restore. `log_start` is the
+    /// index of the log's last snapshot, and `applied` is the database's index.
     pub fn check_log_knows_restore(
         &self,
         disk: &dyn Disk,
         log_start: u64,
         applied: u64,
     ) -> Result<(), RecoverError> {
-        if log_start > 0 || applied == 0 || self.wal_dir == self.member_dir().join("wal") {
+        if applied == 0 || self.wal_dir == self.member_dir().join("wal") {
             return Ok(());
         }
-        let prefix = format!("{TERM:016x}-");
-        let is_of_restore = |name: &String| {
-            name.starts_with(&prefix) && Path::new(name).extension().is_some_and(|it| it == "snap")
-        };
         // Lossy: a directory that cannot be read is no evidence of a restore.
-        if !disk.list(&self.snap_dir).unwrap_or_default().iter().any(is_of_restore) {
+        let names = disk.list(&self.snap_dir).unwrap_or_default();
+        let is_of_restore = |name: &String| {
+            name.starts_with(&format!("{TERM:016x}-"))
+                && Path::new(name).extension().is_some_and(|it| it == "snap")
+        };
+        // The log of a restore records the restore's snapshot.
+        let lacks_snapshot = log_start == 0 && names.iter().any(is_of_restore);
+        // The log of an earlier restore has the same snapshot, but a member has added to that log. etcd does not delete
+        // the marker, so the marker counts only while the database is unchanged.
+        let was_used = self.is_restore_unopened(disk)?
+            && names.contains(&format!("{TERM:016x}-{applied:016x}.snap"))
+            && matches!(unused_restore(disk, &self.wal_dir), Ok(None));
+        if !lacks_snapshot && !was_used {
             return Ok(());
         }
         Err(RecoverError::Refused(format!(

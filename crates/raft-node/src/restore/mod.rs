@@ -16,7 +16,7 @@ use etch_api::pb::raftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState, Snapshot,
 };
 use etch_disk::backend::{self, Batch};
-use etch_disk::fs::{Disk, sync_dir_above};
+use etch_disk::fs::{Disk, Open, sync_dir_above};
 use etch_disk::snap::{DATABASE, MemberRecord, Snapshotter, encode_v2};
 use etch_disk::wal::{self, Wal};
 use etch_state::members::{Member, cluster_id};
@@ -25,6 +25,8 @@ use prost::Message as _;
 
 /// The term in which a new cluster's log begins.
 const TERM: u64 = 1;
+/// An empty file in `member` that exists from a restore with its log in another place until the log is first opened.
+pub(crate) const RESTORED: &str = "restored";
 
 /// A member's directory that is being built.
 pub struct NewDirectory<'a> {
@@ -94,6 +96,9 @@ impl NewDirectory<'_> {
             wal.close()
         };
         write().map_err(io::Error::other)?;
+        if !dir.starts_with(self.work) {
+            disk.open(&self.work.join(RESTORED), Open::Create)?.sync()?;
+        }
         sync_parents(disk.as_ref(), dir)
     }
 
