@@ -4,6 +4,23 @@
 
 use etch_cli::{Args, Command, Failure, Flag, Matches, Program};
 
+/// What each group of commands does. etcdctl's descriptions only repeat the name of the group.
+const GROUPS: [(&str, &str); 9] = [
+    ("alarm", "Lists and clears alarms"),
+    ("auth", "Turns authentication on or off, and shows its status"),
+    ("check", "Measures the performance and memory use of a cluster"),
+    ("downgrade", "Prepares a cluster for an older release of etcd"),
+    ("endpoint", "Shows the health, status and data hash of each endpoint"),
+    ("lease", "Grants, renews and revokes leases"),
+    ("member", "Lists, adds, changes and removes members"),
+    ("role", "Manages roles and their permissions"),
+    ("user", "Manages users, their passwords and their roles"),
+];
+
+/// A paragraph in etcdctl's help of `put` that is false: a lease is never read from the input.
+const LEASE_FROM_INPUT: &str = "If <lease> isn't given as a command line argument and \
+    '--ignore-lease' is not specified,\nthis command tries to read the value from standard input.\n\n";
+
 /// Builds the command tree of `etchctl`. `name` is the name by which the program was invoked.
 pub fn program(name: &'static str) -> Program {
     let mut program = etch_ctl::program(name);
@@ -33,13 +50,32 @@ pub fn program(name: &'static str) -> Program {
     migrate.hidden = !is_shown;
     program.root.children.push(migrate);
     if is_shown {
-        program.root.short = "Reads and writes the keys of a server, and manages its cluster.";
+        reword(&mut program.root);
         rename(&mut program.root, name);
         refuse_arguments(&mut program.root);
     } else {
         hide_own(&mut program.root);
     }
     program
+}
+
+/// Replaces the help texts of etcdctl that are false or unclear.
+fn reword(root: &mut Command) {
+    root.short = "Reads and writes the keys of a server, and manages its cluster.";
+    root.example = "  etcdctl put greeting hello\n  etcdctl --endpoints HOST:2379 get greeting";
+    for command in &mut root.children {
+        let name = command.name();
+        if let Some(&(_, short)) = GROUPS.iter().find(|(group, _)| *group == name) {
+            command.short = short;
+            command.long = "".into();
+        } else if name == "put" {
+            command.long = command.long.replace(LEASE_FROM_INPUT, "").into();
+        } else if name == "lock" {
+            for flag in command.flags.iter_mut().filter(|flag| flag.name == "ttl") {
+                flag.help = "seconds until a crashed holder loses the lock";
+            }
+        }
+    }
 }
 
 /// Makes each command whose usage line shows no arguments refuse them. etcdctl ignores them, so
@@ -63,10 +99,8 @@ fn hide_own(command: &mut Command) {
 /// extensions. Leaking the strings is harmless, since the process runs only one command.
 fn rename(command: &mut Command, name: &str) {
     let renamed = |text: &str| text.replace("etcdctl ", &format!("{name} "));
-    for text in [&mut command.short, &mut command.example] {
-        if text.contains("etcdctl ") {
-            *text = Box::leak(renamed(text).into_boxed_str());
-        }
+    if command.example.contains("etcdctl ") {
+        command.example = Box::leak(renamed(command.example).into_boxed_str());
     }
     if !command.extension.is_empty() {
         let about = if command.long.is_empty() { command.short } else { command.long.trim_end() };
@@ -99,10 +133,22 @@ mod tests {
 
     #[test]
     fn help_names_the_program_as_it_was_called() {
-        for (name, wanted) in [("etcdctl", "`etcdctl lease"), ("etch ctl", "`etch ctl lease")] {
+        for name in ["etcdctl", "etch ctl"] {
             let program = program(name);
-            let short = find(&program.root, "lease").short;
-            assert!(short.contains(wanted), "{short}");
+            let example = find(find(&program.root, "snapshot"), "save").example;
+            assert!(example.contains(&format!("{name} snapshot save")), "{example}");
+        }
+        assert!(program("etchctl").root.example.contains("etchctl --endpoints"));
+    }
+
+    #[test]
+    fn the_unclear_help_of_etcdctl_is_kept_only_under_its_name() {
+        for (name, is_kept) in [("etcdctl", true), ("etchctl", false)] {
+            let root = program(name).root;
+            let refers_to_help = root.children.iter().any(|child| child.short.contains("--help"));
+            assert_eq!(refers_to_help, is_kept);
+            assert_eq!(find(&root, "put").long.contains("If <lease> isn't given"), is_kept);
+            assert_eq!(find(&root, "lock").flags[0].help == "timeout for session", is_kept);
         }
     }
 
