@@ -2,7 +2,7 @@
 
 use etch_cli::{Program, nearest};
 
-/// Returns a "Did you mean" suggestion for the arguments that follow the program name.
+/// Returns a suggestion for the arguments that follow the program name.
 pub fn hint(words: &[String]) -> Option<String> {
     let first = words.first()?;
     if first.starts_with('-') {
@@ -12,6 +12,9 @@ pub fn hint(words: &[String]) -> Option<String> {
             _ => nearest(&unknown, etch_config::flag_names())?,
         };
         return Some(format!("Did you mean --{near}?"));
+    }
+    if ["start", "run", "serve", "server"].contains(&first.as_str()) {
+        return Some(format!("To start a server, run `etch` without the word `{first}`."));
     }
     let has = |tool: Program| tool.root.children.iter().any(|command| command.name() == first);
     let meant = if first == "version" {

@@ -209,6 +209,7 @@ fn mistakes_get_a_hint() {
     for (line, hint) in [
         ("put a b", "`etch ctl put`?"),
         ("version", "`etch --version`?"),
+        ("start", "To start a server, run `etch` without the word `start`."),
         ("cert create", "`etch certs`?"),
         ("--name a --datadir b", "Did you mean --data-dir?"),
         ("--port 1", "Did you mean --listen-client-urls?"),
@@ -360,6 +361,8 @@ fn the_demo_repairs_its_members_and_leaves_nothing() {
         assert!(!line.contains("replaced its damaged data"));
         line.starts_with("Type one")
     });
+    demo.enter("stop m9");
+    demo.wait_for(|line| line == "There is no member m9.");
     demo.enter("stop m1");
     demo.wait_for(|line| line == "m1 is stopped.");
     dir.succeeds(&format!("{get} --command-timeout=60s"), "balance=1000000");

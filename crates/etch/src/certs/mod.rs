@@ -66,7 +66,8 @@ pub fn program() -> Program {
         .args(Args::None),
     ];
     let dir = Flag::text("dir", "certs", "directory of the CA");
-    let about = "Makes a CA, and below it a directory for each member and user: its --certs-dir.";
+    let about = "Creates a certificate authority (CA), and certificates for members and users.\n\
+        Each member and user gets a directory, which is the value for its --certs-dir.";
     Program::new("etch certs", Command::parent("certs", about, commands).persistent(vec![dir]))
 }
 

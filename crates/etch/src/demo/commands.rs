@@ -42,7 +42,7 @@ impl Demo {
             .members
             .iter_mut()
             .find(|member| member.name == name)
-            .ok_or_else(|| anyhow!(COMMANDS))?;
+            .ok_or_else(|| anyhow!("There is no member {name}.\n{COMMANDS}"))?;
         match verb {
             "stop" => {
                 member.stop();
