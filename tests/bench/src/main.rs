@@ -109,9 +109,13 @@ fn run(options: &Options) -> anyhow::Result<()> {
     }
     if let Some(dir) = &options.page {
         let page = page::Page::new(&all.collect::<Vec<_>>());
-        let path = dir.join("benchmarks.svg");
         print!("{}", page.tables());
-        std::fs::write(&path, page.chart()).map_err(|e| anyhow!("{}: {e}", path.display()))?;
+        let charts =
+            [("benchmarks.svg", page.chart()), ("benchmarks-small.svg", page.small_chart())];
+        for (name, chart) in charts {
+            let path = dir.join(name);
+            std::fs::write(&path, chart).map_err(|e| anyhow!("{}: {e}", path.display()))?;
+        }
     }
     if !options.large.is_empty() {
         large::run(&subjects, options)?;

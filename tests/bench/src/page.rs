@@ -1,4 +1,5 @@
-//! The tables and the chart of `docs/reference/benchmarks.md`: chosen figures, each with its load in words.
+//! The tables and the chart of `docs/reference/benchmarks.md`, and the small chart of the README:
+//! chosen figures, each with its load in words.
 
 use std::fmt::Write as _;
 
@@ -37,6 +38,14 @@ const LINES: &[(&str, Measure, &str)] = &[
     ("12k-tls-cluster-put-official", Cpu, "12 kB, TLS: CPU for a put"),
     ("12k-watch", Cpu, "12 kB, one member: CPU for a watch event"),
     ("12k-tls-watch", Cpu, "12 kB, one member, TLS: CPU for a watch event"),
+];
+
+/// The lines of [`LINES`] that the README's chart shows, besides etch's worst line.
+const HEADLINES: &[(&str, Measure)] = &[
+    ("steady-1000", P50),
+    ("cluster-put-official", Rate),
+    ("cluster-leader-killed", Pause),
+    ("idle", IDLE_CPU),
 ];
 
 /// The lines of the proxies' table, which are not in the chart.
@@ -83,6 +92,7 @@ struct Line {
     etch: String,
     /// How many times better etch is.
     factor: f64,
+    is_headline: bool,
 }
 
 impl Line {
@@ -97,6 +107,7 @@ impl Line {
                 etcd: with_unit(measure, etcd),
                 etch: with_unit(measure, etch),
                 factor,
+                is_headline: HEADLINES.contains(&(name, measure)),
             })
         };
         wanted.iter().filter_map(line).collect()
@@ -110,7 +121,7 @@ fn figures(results: &Results<'_>, name: &str, measure: Measure) -> Option<Figure
 
 fn comparison<'a>(heading: &str, lines: impl Iterator<Item = &'a Line>) -> String {
     let mut out = format!("\n## {heading}\n\n| Load | etcd | etch | Factor |\n|---|--:|--:|--:|\n");
-    for Line { words, etcd, etch, factor } in lines {
+    for Line { words, etcd, etch, factor, .. } in lines {
         let _ = writeln!(out, "| {words} | {etcd} | {etch} | {} |", digits(*factor));
     }
     out
@@ -161,42 +172,56 @@ impl Page {
             + &self.archive_table
     }
 
-    /// A bar for each factor, on a logarithmic scale, as SVG.
+    /// The chart of all lines that compare members, as SVG.
     pub fn chart(&self) -> String {
-        const LINE_HEIGHT: usize = 22;
-        const TOP: usize = 52;
-        let x = |factor: f64| 400.0 + 60.0 * factor.clamp(0.5, 40.0).log2();
-        let bottom = TOP + LINE_HEIGHT * self.members.len();
-        let mut out = format!(
-            "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 780 {}' font-family='sans-serif' font-size='13' fill='#1f2328'>\n\
-             <rect width='100%' height='100%' fill='#fff'/>\n\
-             <text x='400' y='18' font-weight='bold'>How many times better etch is than etcd</text>\n",
-            bottom + 8
-        );
-        for factor in [1.0, 2.0, 4.0, 8.0, 16.0, 32.0] {
-            let x = x(factor);
-            let y = TOP - 6;
-            let _ = writeln!(
-                out,
-                "<path d='M{x} {y}V{bottom}' stroke='#d0d7de'/><text x='{x}' y='40' text-anchor='middle'>{factor}</text>"
-            );
-        }
-        for (at, Line { words, factor, .. }) in self.members.iter().enumerate() {
-            let y = TOP + LINE_HEIGHT * at;
-            let [left, right] = [factor.min(1.0), factor.max(1.0)].map(x);
-            let color = if *factor >= BETTER { "#0969da" } else { "#8c959f" };
-            let text_y = y + 12;
-            let width = (right - left).max(1.0);
-            let label_x = right + 6.0;
-            let label = digits(*factor);
-            let _ = writeln!(out, "<text x='335' y='{text_y}' text-anchor='end'>{words}</text>");
-            let _ = writeln!(
-                out,
-                "<rect x='{left:.0}' y='{y}' width='{width:.0}' height='15' fill='{color}'/><text x='{label_x:.0}' y='{text_y}'>{label}</text>"
-            );
-        }
-        out + "</svg>\n"
+        bars(&self.members.iter().collect::<Vec<_>>())
     }
+
+    /// The README's chart, as SVG. It ends with the worst of the other lines, so that no
+    /// measurement can hide a loss.
+    pub fn small_chart(&self) -> String {
+        let (mut shown, others): (Vec<&Line>, Vec<&Line>) =
+            self.members.iter().partition(|line| line.is_headline);
+        shown.extend(others.into_iter().min_by(|a, b| a.factor.total_cmp(&b.factor)));
+        bars(&shown)
+    }
+}
+
+/// Draws a bar for the factor of each line, on a logarithmic scale.
+fn bars(lines: &[&Line]) -> String {
+    const LINE_HEIGHT: usize = 22;
+    const TOP: usize = 52;
+    let x = |factor: f64| 400.0 + 60.0 * factor.clamp(0.5, 40.0).log2();
+    let bottom = TOP + LINE_HEIGHT * lines.len();
+    let mut out = format!(
+        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 780 {}' font-family='sans-serif' font-size='13' fill='#1f2328'>\n\
+         <rect width='100%' height='100%' fill='#fff'/>\n\
+         <text x='400' y='18' font-weight='bold'>How many times better etch is than etcd</text>\n",
+        bottom + 8
+    );
+    for factor in [1.0, 2.0, 4.0, 8.0, 16.0, 32.0] {
+        let x = x(factor);
+        let y = TOP - 6;
+        let _ = writeln!(
+            out,
+            "<path d='M{x} {y}V{bottom}' stroke='#d0d7de'/><text x='{x}' y='40' text-anchor='middle'>{factor}</text>"
+        );
+    }
+    for (at, Line { words, factor, .. }) in lines.iter().copied().enumerate() {
+        let y = TOP + LINE_HEIGHT * at;
+        let [left, right] = [factor.min(1.0), factor.max(1.0)].map(x);
+        let color = if *factor >= BETTER { "#0969da" } else { "#8c959f" };
+        let text_y = y + 12;
+        let width = (right - left).max(1.0);
+        let label_x = right + 6.0;
+        let label = digits(*factor);
+        let _ = writeln!(out, "<text x='335' y='{text_y}' text-anchor='end'>{words}</text>");
+        let _ = writeln!(
+            out,
+            "<rect x='{left:.0}' y='{y}' width='{width:.0}' height='15' fill='{color}'/><text x='{label_x:.0}' y='{text_y}'>{label}</text>"
+        );
+    }
+    out + "</svg>\n"
 }
 
 fn with_unit(measure: Measure, value: f64) -> String {
@@ -236,6 +261,22 @@ mod tests {
         {
             assert!(rows().any(|row| row.name == name), "{name}");
         }
+        for &headline in HEADLINES {
+            assert!(LINES.iter().any(|line| (line.0, line.1) == headline), "{headline:?}");
+        }
+    }
+
+    #[test]
+    fn the_small_chart_has_the_headlines_and_the_worst_line() {
+        let row = |name| rows().find(|row| row.name == name).unwrap();
+        let headline = [vec![(Rate, 7300.0, 22_000.0)]];
+        let put = [vec![(Rate, 17_000.0, 130_000.0), (Anonymous, 140.0, 160.0)]];
+        let page =
+            Page::new(&[(row("cluster-put-official"), &headline), (row("cluster-put"), &put)]);
+        let chart = page.small_chart();
+        assert_eq!(chart.matches("height='15'").count(), 2);
+        assert!(chart.contains("etcd's benchmark tool"), "{chart}");
+        assert!(chart.contains("Memory of all members"), "{chart}");
     }
 
     #[test]
