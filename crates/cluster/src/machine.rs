@@ -89,8 +89,8 @@ impl From<StoredMember> for Stored {
             last_index: found.last.1,
             applied: found.applied,
             revision: found.revision,
-            recoveries: Some(found.last_raise.recoveries),
-            raised_to: Some(found.last_raise.revision),
+            recoveries: found.last_raise.recoveries,
+            raised_to: found.last_raise.revision,
             members: found.members.into_values().collect(),
             integrity: Some(Integrity { is_outvoted: found.was_outvoted, ..Integrity::default() }),
             ..MemberStatus::default()

@@ -13,25 +13,17 @@
 //! | `Agent::has_outlived_recovery` | A voter that had a quorum while another member recovered the cluster keeps its data. |
 //! | `recover::survivors` | A removed member's data from before a recovery is not used for the next recovery. |
 
-use etch_state::raise::FIXED_RAISE;
-
 use crate::MemberStatus;
 
 impl MemberStatus {
     /// Returns `true` if this member's data has been through a recovery.
     pub(crate) fn was_recovered(&self) -> bool {
-        self.recoveries.is_some_and(|count| count > 0)
+        self.recoveries > 0
     }
 
     /// Returns `true` if both members are of one cluster, and this member's data has been through
     /// more recoveries than the data of `other`.
     pub(crate) fn was_recovered_after(&self, other: &Self) -> bool {
-        let is_later = match (self.recoveries, other.recoveries) {
-            (Some(ours), Some(theirs)) => ours > theirs,
-            // An older release sends no count, and estimates it from the revision. Use the same
-            // estimate, so that both members reach the same result.
-            _ => self.revision / FIXED_RAISE > other.revision / FIXED_RAISE,
-        };
-        self.cluster == other.cluster && is_later
+        self.cluster == other.cluster && self.recoveries > other.recoveries
     }
 }

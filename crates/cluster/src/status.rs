@@ -2,7 +2,7 @@
 //! them from each other, so fields are only ever added.
 
 use etch_state::copies::{CopyPosition, History};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::health::Checks;
 use crate::{List, Mode, Row};
@@ -38,8 +38,7 @@ pub enum ReasonKind {
 }
 
 impl ReasonKind {
-    /// Returns the text with which a reason of this kind begins. Version 0.1 recognizes the kind
-    /// only by this prefix, so the prefix must not change.
+    /// Returns the text with which a reason of this kind begins.
     pub fn prefix(self) -> &'static str {
         match self {
             Self::AwaitsInit => {
@@ -126,8 +125,7 @@ pub struct Status {
     pub instance: u64,
     /// The member's name.
     pub name: String,
-    /// The process's own peer URL in the auto-join list. Empty in [`Mode::Manual`] and in older
-    /// releases.
+    /// The process's own peer URL in the auto-join list. Empty in [`Mode::Manual`].
     pub url: String,
     /// The version of etch.
     pub version: String,
@@ -137,9 +135,9 @@ pub struct Status {
     pub state: State,
     /// What the process is waiting for, or what is wrong.
     pub reason: Option<String>,
-    /// The kind of `reason`. Version 0.1 does not send this field, so use [`Status::reason_of`] to
-    /// test the kind.
-    pub reason_kind: Option<ReasonKind>,
+    /// The kind of `reason`.
+    #[serde(deserialize_with = "null_as_default")]
+    pub reason_kind: ReasonKind,
     /// The process's auto-join list. Empty in [`Mode::Manual`].
     pub list: List,
     /// Whether this process has recovered the cluster, and some listed members are not voters again
@@ -149,8 +147,8 @@ pub struct Status {
     pub member: Option<MemberStatus>,
     /// The member in the data directory, while the state is `Starting`, `Held` or `Removed`.
     pub stored: Option<MemberStatus>,
-    /// The results of the process's self-checks. Older releases do not send them.
-    pub checks: Option<Checks>,
+    /// The results of the process's self-checks.
+    pub checks: Checks,
     /// The point in time that this process restored from the archive for `cluster init`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored: Option<Box<ArchivedMoment>>,
@@ -173,11 +171,15 @@ pub struct RestoredCopy {
 impl Status {
     /// The reason, if it is of this kind.
     pub fn reason_of(&self, kind: ReasonKind) -> Option<&str> {
-        self.reason.as_deref().filter(|reason| match self.reason_kind {
-            Some(sent) => sent == kind,
-            None => reason.starts_with(kind.prefix()),
-        })
+        self.reason.as_deref().filter(|_| self.reason_kind == kind)
     }
+}
+
+/// Reads a field for which etch 0.7.0 may send `null`.
+fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    field: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(field).map(Option::unwrap_or_default)
 }
 
 /// A point in time that can be restored from the archive.
@@ -196,7 +198,7 @@ pub struct ArchivedMoment {
     pub age_seconds: u64,
     /// The warnings from restoring to this point.
     pub warnings: Vec<String>,
-    /// The position of the data at this point. Older releases do not send it.
+    /// The position of the data at this point.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<CopyPosition>,
 }
@@ -226,13 +228,11 @@ pub struct MemberStatus {
     /// The revision of the store.
     pub revision: i64,
     /// How often the cluster was recovered from a lost quorum, according to this member's database.
-    /// Older releases do not send it.
-    pub recoveries: Option<u64>,
-    /// The revision to which the last restore or recovery has raised the store, or 0. Older releases
-    /// do not send it.
-    pub raised_to: Option<i64>,
+    pub recoveries: u64,
+    /// The revision to which the last restore or recovery has raised the store, or 0.
+    pub raised_to: i64,
     /// The restore with which `cluster init` has created the cluster, as [`InitQuery::source`]
-    /// describes it. Older releases neither record nor send it.
+    /// describes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<String>,
     /// The size of the database file in bytes.
@@ -241,7 +241,7 @@ pub struct MemberStatus {
     pub alarms: Vec<(u64, String)>,
     /// The member table, as far as it is applied here.
     pub members: Vec<Row>,
-    /// The results of the member's integrity checks. Older releases do not send them.
+    /// The results of the member's integrity checks.
     pub integrity: Option<Integrity>,
     /// Whether the member runs with `--avoid-leadership`. The field is left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -270,15 +270,15 @@ pub struct Integrity {
     /// How the member's data differs from that of other members.
     pub difference: Option<String>,
     /// Whether a voter's keys differ from this member's, as opposed to only users, leases, members or
-    /// alarms. Older releases do not tell.
-    pub keys_differ: Option<bool>,
+    /// alarms.
+    #[serde(deserialize_with = "null_as_default")]
+    pub keys_differ: bool,
     /// Whether a majority of the voters have this member's keys, and no majority can have other users
     /// or leases.
     pub has_majority: bool,
     /// Whether a voter has had other keys, and no majority has confirmed this member's keys since.
     pub is_in_doubt: bool,
-    /// Whether the member refuses clients because a majority has other keys. Older releases also
-    /// refuse clients while they are in doubt.
+    /// Whether the member refuses clients because a majority has other keys.
     pub is_withheld: bool,
     /// Whether the last majority of voters that this member was compared with had different data.
     pub is_outvoted: bool,
@@ -290,15 +290,15 @@ pub struct Integrity {
 }
 
 impl MemberStatus {
-    /// Returns the position of the member's data, or `None` for a member of an older release.
-    pub fn position(&self) -> Option<CopyPosition> {
+    /// Returns the position of the member's data.
+    pub fn position(&self) -> CopyPosition {
         let history = History {
             cluster: Some(self.cluster),
-            raised_to: self.raised_to?..=self.raised_to?,
+            raised_to: self.raised_to..=self.raised_to,
             members: self.members.iter().map(|row| row.id).collect(),
         };
         let Self { last_term: term, last_index: index, applied, revision, .. } = *self;
-        Some(CopyPosition { history, term, index, applied, revision })
+        CopyPosition { history, term, index, applied, revision }
     }
 
     /// Returns `true` if the member is a voter in its own member table. A member that has just

@@ -230,8 +230,8 @@ fn recovery_does_not_choose_between_different_data() {
     assert!(plan(true, silent()).unwrap_err().to_string().contains("other data than a"));
 }
 
-/// The data of a member: its revision, and its recoveries if the release sends them.
-type Data = (i64, Option<u64>);
+/// The data of a member: its revision and its recoveries.
+type Data = (i64, u64);
 
 const BILLION: i64 = 1_000_000_000;
 
@@ -255,19 +255,16 @@ fn start_alone(data: Data, b: ProbeResult) -> Result<(), Objection> {
 
 #[test]
 fn only_a_recovered_sole_voter_starts_beside_silent_peers() {
-    assert_eq!(start_alone((9, Some(1)), silent()), Ok(()));
-    let why = start_alone((5 * BILLION, Some(0)), silent()).unwrap_err().why;
+    assert_eq!(start_alone((9, 1), silent()), Ok(()));
+    let why = start_alone((5 * BILLION, 0), silent()).unwrap_err().why;
     assert!(why.contains("waits to hear"), "{why}");
 }
 
 #[test]
 fn a_sole_voter_yields_to_a_later_recovery_but_not_to_a_billion_writes() {
-    for (ours, theirs, may_start) in [
-        ((BILLION - 1, Some(0)), (BILLION + 1, Some(0)), true),
-        ((5, Some(1)), (6, Some(2)), false),
-        ((5, Some(0)), (BILLION + 5, None), false),
-        ((BILLION + 5, Some(1)), (5, None), true),
-    ] {
+    for (ours, theirs, may_start) in
+        [((BILLION - 1, 0), (BILLION + 1, 0), true), ((5, 1), (6, 2), false)]
+    {
         let started = start_alone(ours, etch(having(voter("b", 2, 5), theirs)));
         assert_eq!(started.is_ok(), may_start, "{ours:?} {theirs:?}: {started:?}");
     }
@@ -280,11 +277,10 @@ fn a_sole_voter_continues_beside_another_leader_only_after_a_later_recovery() {
         member.members.remove(0);
     });
     for (ours, theirs, may_start) in [
-        ((BILLION + 1, Some(0)), (BILLION - 1, Some(0)), false),
-        ((9, Some(1)), (5, Some(0)), true),
+        ((BILLION + 1, 0), (BILLION - 1, 0), false),
+        ((9, 1), (5, 0), true),
         // Each side was recovered once, independently of the other.
-        ((9 * BILLION, Some(1)), (5 * BILLION, Some(1)), false),
-        ((BILLION + 5, Some(1)), (5, None), true),
+        ((9 * BILLION, 1), (5 * BILLION, 1), false),
     ] {
         let started = start_alone(ours, etch(having(leader.clone(), theirs)));
         assert_eq!(started.is_ok(), may_start, "{ours:?} {theirs:?}: {started:?}");
@@ -300,7 +296,14 @@ fn recovery_ignores_removed_data_only_if_it_predates_a_recovery() {
         plan_recovery(&survey([etch(a), etch(b), silent()])).unwrap().id
     };
     // The revision of stored data does not include the entries that are only in its log.
-    assert_eq!(chosen((BILLION + 1, Some(0)), (BILLION - 1, Some(0))), id("b"));
-    assert_eq!(chosen((9, Some(1)), (5, Some(0))), id("a"));
-    assert_eq!(chosen((BILLION + 5, None), (5, None)), id("a"));
+    assert_eq!(chosen((BILLION + 1, 0), (BILLION - 1, 0)), id("b"));
+    assert_eq!(chosen((9, 1), (5, 0)), id("a"));
+}
+
+#[test]
+fn the_nulls_in_the_status_of_the_previous_release_are_read() {
+    let json = r#"{"reason_kind":null,"member":{"integrity":{"keys_differ":null}}}"#;
+    let status: Status = serde_json::from_str(json).unwrap();
+    assert_eq!(status.reason_kind, crate::ReasonKind::Other);
+    assert!(!status.member.unwrap().integrity.unwrap().keys_differ);
 }

@@ -138,7 +138,7 @@ impl Cluster {
     pub fn start_member(&mut self, number: usize) -> Result<(), StartError> {
         let slot = &mut self.members[number];
         slot.server = None;
-        slot.server = Some(Server::start_as(Deployment::Temporary, &slot.flags)?);
+        slot.server = Some(Server::builder(&slot.flags).start_as(Deployment::Temporary)?);
         Ok(())
     }
 }

@@ -49,9 +49,9 @@ pub fn status(shared: &Shared) -> Status {
         has_users: member.auth.view().user_names().next().is_some(),
         vitals: Some(shared.vitals()),
         replicas: member.peers.links.replicas(),
-        ..status.checks.unwrap_or_default()
+        ..status.checks
     };
-    Status { checks: Some(checks), ..status }
+    Status { checks, ..status }
 }
 
 /// Fetches the status of all members. This member's status is read locally, since it may be unable

@@ -62,9 +62,9 @@ pub enum StartError {
     Ended(End),
     /// The member has failed.
     Fatal(Fatal),
-    /// Another socket is bound to a listen address. Only from [`Builder::start`].
+    /// Another socket is bound to a listen address.
     AddressInUse(StartFailure),
-    /// The member's data is damaged, so a retry fails too: replace or restore it. Only from [`Builder::start`].
+    /// The member's data is damaged, so a retry fails too: replace or restore it.
     Damaged(StartFailure),
 }
 
@@ -111,23 +111,12 @@ impl Builder {
     /// Starts the member as [`Server::start`] does.
     ///
     /// # Errors
-    /// As for [`Server::start`], except that three causes have their own variant instead of
-    /// [`StartError::Failed`]: [`StartError::AddressInUse`], [`StartError::Damaged`], and
-    /// [`StartError::Ended`] for data that records the member's removal.
+    /// Those of [`Server::start`].
     pub fn start(self) -> Result<Server, StartError> {
-        self.start_as(Deployment::General, |cause| match cause {
-            Cause::AddressInUse(why) => StartError::AddressInUse(why),
-            Cause::Damaged(why) => StartError::Damaged(why),
-            Cause::Removed(_) => StartError::Ended(End::Removed),
-            Cause::Other(why) => StartError::Failed(why),
-        })
+        self.start_as(Deployment::General)
     }
 
-    fn start_as(
-        self,
-        deployment: Deployment,
-        to_error: fn(Cause) -> StartError,
-    ) -> Result<Server, StartError> {
+    pub(crate) fn start_as(self, deployment: Deployment) -> Result<Server, StartError> {
         let (config, log) = etch_config::from_flags(self.flags, check_features, self.on_log)
             .map_err(|e| StartError::Flags(e.to_string()))?;
         // The start uses runtimes of its own, which is not possible on a thread of the caller's runtime.
@@ -139,7 +128,12 @@ impl Builder {
         let starting =
             starting.map_err(|e| StartError::Failed(format!("cannot start a thread: {e}")))?;
         let started = starting.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
-        let (threads, client_urls) = started.map_err(to_error)?;
+        let (threads, client_urls) = started.map_err(|cause| match cause {
+            Cause::AddressInUse(why) => StartError::AddressInUse(why),
+            Cause::Damaged(why) => StartError::Damaged(why),
+            Cause::Removed(_) => StartError::Ended(End::Removed),
+            Cause::Other(why) => StartError::Failed(why),
+        })?;
         Ok(Server { threads, client_urls, log })
     }
 }
@@ -160,22 +154,15 @@ impl Server {
     /// refused as unavailable.
     ///
     /// # Errors
-    /// [`StartError::Flags`] or [`StartError::Failed`], with the text that the program logs. No thread is left.
+    /// [`StartError::Flags`], [`StartError::AddressInUse`], [`StartError::Damaged`] or
+    /// [`StartError::Failed`], with the text that the program logs. [`StartError::Ended`] if the data
+    /// records the member's removal. No thread is left.
     pub fn start(flags: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, StartError> {
-        Self::start_as(Deployment::General, flags)
-    }
-
-    pub(crate) fn start_as(
-        deployment: Deployment,
-        flags: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Result<Self, StartError> {
-        // Map every cause to `Failed`, since existing callers match on it for a busy port and for
-        // damaged data.
-        Self::builder(flags).start_as(deployment, |cause| StartError::Failed(cause.to_string()))
+        Self::builder(flags).start()
     }
 
     /// Returns a builder that takes the same flags as [`Server::start`]. Use it to receive log
-    /// lines, or to distinguish the causes of a failed start.
+    /// lines.
     pub fn builder(flags: impl IntoIterator<Item = impl Into<String>>) -> Builder {
         Builder { flags: flags.into_iter().map(Into::into).collect(), on_log: None }
     }

@@ -119,7 +119,7 @@ pub struct Shared {
     pub tracer: Option<Tracer>,
     /// The newest slow requests.
     pub slow: RecentSlowRequests,
-    /// The sources of `/etch/vitals`.
+    /// The sources of the vitals.
     pub vitals: vitals::VitalsInputs,
     /// Detects that the client ports do not answer.
     pub watchdog: Watchdog,
@@ -179,7 +179,7 @@ impl Shared {
         self.monitored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The body of `/etch/vitals`.
+    /// The figures of the member for its status.
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
         self.vitals.read(&self.member, &self.memory, self.quota(), read_ms)

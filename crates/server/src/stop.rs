@@ -124,7 +124,7 @@ async fn has_other_voter(member: &Member, config: &Config) -> bool {
         ProbeResult::Silent(_) => false,
         ProbeResult::Etcd(_) => true,
         ProbeResult::Etch(status) => {
-            let vitals = status.checks.as_ref().and_then(|checks| checks.vitals.as_ref());
+            let vitals = status.checks.vitals.as_ref();
             status.member.is_some() && !vitals.is_some_and(|vitals| vitals.is_stopping)
         }
     };

@@ -1,5 +1,4 @@
-//! `/etch/vitals` on the peer port: the figures of this member that the consoles of all members
-//! show. Like `/metrics`, it needs no login.
+//! Collects the figures of a running member for its status.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,13 +11,10 @@ use etch_tls::Acceptor;
 
 use crate::memory::Memory;
 
-/// The path of the vitals endpoint on the peer port.
-pub const VITALS_PATH: &str = "/etch/vitals";
-
 /// How often a member confirms with a linearizable read that it has caught up.
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The inputs of `/etch/vitals` from components that are set up after the member.
+/// The inputs of the vitals from components that are set up after the member.
 pub struct VitalsInputs {
     started_ms: u64,
     /// The TLS acceptors of the ports.

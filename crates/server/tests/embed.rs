@@ -76,8 +76,7 @@ fn a_port_in_use_is_an_error() {
     let address = taken.local_addr().unwrap();
     let flags = flags(&dir, &[&format!("--listen-client-urls=http://{address}")]);
     let text = format!("listen tcp {address}: bind: address already in use");
-    assert_eq!(Server::start(&flags).unwrap_err(), StartError::Failed(text.clone()));
-    let error = Server::builder(flags).start().unwrap_err();
+    let error = Server::start(flags).unwrap_err();
     assert!(matches!(error, StartError::AddressInUse(_)) && error.to_string() == text, "{error:?}");
     let source = error.source().and_then(|source| source.downcast_ref());
     assert_eq!(source.map(io::Error::kind), Some(io::ErrorKind::AddrInUse));
@@ -86,12 +85,11 @@ fn a_port_in_use_is_an_error() {
 #[test]
 fn damaged_data_is_told_from_other_failures() {
     let dir = tempfile::tempdir().unwrap();
-    let start = |more| Server::builder(flags(&dir, more)).start();
+    let start = |more| Server::start(flags(&dir, more));
     assert!(matches!(start(&["--wal-dir=/dev/null/wal"]), Err(StartError::Failed(_))));
     start(&[]).unwrap().wait_ready(LONG).unwrap();
     fs::write(dir.path().join("member/snap/db"), [0xff; 1 << 15]).unwrap();
     assert!(matches!(start(&[]), Err(StartError::Damaged(why)) if why.source().is_some()));
-    assert!(matches!(Server::start(flags(&dir, &[])), Err(StartError::Failed(_))));
 }
 
 #[test]

@@ -18,8 +18,7 @@ impl Survey {
     pub fn auth_warning(&self) -> Option<Finding> {
         // A member that is behind, such as a new learner, may not have applied `auth enable` yet.
         let reports = self.running().filter_map(|(_, status, member)| {
-            let checks = status.checks.as_ref()?;
-            Some((member.applied, checks.has_auth?, checks.has_users))
+            Some((member.applied, status.checks.has_auth?, status.checks.has_users))
         });
         let (_, has_auth, has_users) = reports.max()?;
         let sign = if has_auth {

@@ -27,7 +27,7 @@ pub struct Checks {
     /// serve.
     pub read_age_ms: Option<u64>,
     /// How long a network thread has been stuck, or a client port has been unable to accept
-    /// connections. Older releases do not tell, and count as 0.
+    /// connections.
     pub client_stall_ms: u64,
     /// The receiver's ID and the error of each failed snapshot transfer, unless a later transfer
     /// has succeeded.
@@ -74,8 +74,7 @@ pub struct Replica {
     pub version: String,
     /// The revision of the replica's store; 0 while the replica is copying the database.
     pub revision: i64,
-    /// The position of the data of a replica that is looking for a source. Older releases do not
-    /// send it.
+    /// The position of the data of a replica that is looking for a source.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<CopyPosition>,
     /// The number of entries that the replica knows to be committed but has not applied.
@@ -187,8 +186,7 @@ pub struct Archive {
     pub has_holes: bool,
     /// For how long the member has tried to delete old objects without success.
     pub prune_failing_ms: u64,
-    /// Whether several members may write to the archive. `false` with `--archive-single-writer`, and
-    /// for older releases, which do not tell.
+    /// Whether several members may write to the archive. `false` with `--archive-single-writer`.
     pub is_multi_writer: bool,
     /// Why the member cannot upload segments, or could not take over from the member that does.
     pub error: Option<String>,

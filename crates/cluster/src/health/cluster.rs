@@ -83,7 +83,7 @@ fn table(view: &View<'_>, out: &mut Judgment) {
         let answers = || row.peer_urls.iter().filter_map(|url| view.survey.answers.get(url));
         if let Some(url) = view.url_of(row) {
             let own = view.survey.status(url).filter(|status| status.mode == Mode::AutoJoin);
-            let own = own.map(|status| &status.url).filter(|own| !own.is_empty());
+            let own = own.map(|status| &status.url);
             if let Some(other) = own.into_iter().chain([url]).find(|u| !row.peer_urls.contains(u)) {
                 let text = format!("the member runs at {other}, but the member table has {stored}");
                 out.problem(text).about(&view.name(url));
@@ -158,15 +158,15 @@ fn alarms(view: &View<'_>, out: &mut Judgment) {
     }
 }
 
-/// Adds a note about the checks that etcd and older etch members do not support. The health of a
-/// mixed cluster depends only on the remaining checks.
+/// Adds a note about the checks that etcd does not support. The health of a mixed cluster depends
+/// only on the remaining checks.
 fn unchecked(view: &View<'_>, out: &mut Judgment) {
     let mut names = [const { Vec::new() }; 2];
     for (url, answer) in &view.processes {
         match answer {
             ProbeResult::Etcd(_) if view.member(url).is_none() => names[0].push(view.name(url)),
-            ProbeResult::Etch(status) if status.checks.is_some() => {}
-            _ => names[1].push(view.name(url)),
+            ProbeResult::Etcd(_) => names[1].push(view.name(url)),
+            ProbeResult::Etch(_) | ProbeResult::Silent(_) => {}
         }
     }
     let missing = [
@@ -175,6 +175,6 @@ fn unchecked(view: &View<'_>, out: &mut Judgment) {
     ];
     for (names, what) in names.iter().zip(missing).filter(|(names, _)| !names.is_empty()) {
         let names = names.join(", ");
-        out.add(Level::Note, format!("Not checked on {names} (etcd or an older etch): {what}."));
+        out.add(Level::Note, format!("Not checked on {names} (etcd): {what}."));
     }
 }

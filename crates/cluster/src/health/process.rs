@@ -44,11 +44,9 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
             {
                 integrity(view, status, data, out);
             }
-            if let Some(checks) = &status.checks {
-                client_port(checks, out);
-                self_repair(view, status, checks, out);
-                recent_repairs(checks, view.evidence.now_ms / 1000, out);
-            }
+            client_port(&status.checks, out);
+            self_repair(view, status, out);
+            recent_repairs(&status.checks, view.evidence.now_ms / 1000, out);
         }
         for finding in &mut out.findings[first..] {
             finding.about(&view.name(url));
@@ -80,8 +78,7 @@ fn trouble(view: &View<'_>, url: &str) -> Option<(Level, String)> {
     if Some(member.leader) != view.leader {
         return problem("the member does not follow the leader".into());
     }
-    let checks = status?.checks.as_ref()?;
-    match checks.read_age_ms {
+    match status?.checks.read_age_ms {
         None => Some((Level::Unknown, "the member has not caught up since its start".into())),
         Some(0..=READ_AGE_MAX_MS) => None,
         Some(age) => {
@@ -97,7 +94,7 @@ fn connections(view: &View<'_>, url: &str, out: &mut Judgment) {
     if !view.has_leader() || Some(cluster) != view.cluster {
         return;
     }
-    let checks = |url: &str| view.survey.status(url).and_then(|status| status.checks.as_ref());
+    let checks = |url: &str| view.survey.status(url).map(|status| &status.checks);
     // A learner needs only the leader.
     let needed = view.table.iter().filter(|row| view.votes(id) || Some(row.id) == view.leader);
     for row in needed {
@@ -120,10 +117,8 @@ fn connections(view: &View<'_>, url: &str, out: &mut Judgment) {
 /// Returns `true` if the reason says that the member has no leader, although the member names one.
 /// The reason is from the last round of the membership loop, and can be a second old.
 fn has_just_found_leader(status: &Status) -> bool {
-    // Older releases send this reason without its kind.
-    let lacked_leader = status.reason_kind == Some(ReasonKind::NoLeader)
-        || status.reason.as_deref() == Some(ReasonKind::NoLeader.prefix());
-    lacked_leader && status.member.as_ref().is_some_and(|member| member.leader != 0)
+    status.reason_kind == ReasonKind::NoLeader
+        && status.member.as_ref().is_some_and(|member| member.leader != 0)
 }
 
 fn is_in_service(status: &Status) -> bool {
@@ -133,7 +128,7 @@ fn is_in_service(status: &Status) -> bool {
 /// Reports how long a process has been out of service, and any failed snapshot transfer to its
 /// member.
 fn progress(view: &View<'_>, status: &Status, out: &mut Judgment) {
-    let minutes = status.checks.as_ref().map_or(0, |checks| checks.waiting_ms / MINUTE_MS);
+    let minutes = status.checks.waiting_ms / MINUTE_MS;
     if minutes > 0 && status.state != State::Empty {
         out.problem(format!("the member has been out of service for {minutes} min"));
     }
@@ -141,8 +136,7 @@ fn progress(view: &View<'_>, status: &Status, out: &mut Judgment) {
     // Report the errors of both sender and receiver: each sees only a broken connection if the
     // cause is on the other side.
     for (url, other) in view.statuses() {
-        let failed = other.checks.iter().flat_map(|checks| &checks.failed_snapshots);
-        for (_, error) in failed.filter(|(to, _)| *to == member.id) {
+        for (_, error) in other.checks.failed_snapshots.iter().filter(|(to, _)| *to == member.id) {
             out.problem(format!(
                 "the last snapshot transfer to the member has failed, according to {}: {error}",
                 view.name(url)
@@ -177,7 +171,7 @@ fn integrity(view: &View<'_>, status: &Status, data: &Integrity, out: &mut Judgm
         );
     }
     if let Some(why) = &data.difference {
-        let keys_differ = data.keys_differ != Some(false);
+        let keys_differ = data.keys_differ;
         out.problem(text("the member has different data", why)).emergency_if(keys_differ).advise(
             match data.has_majority {
                 _ if !keys_differ => {
@@ -234,7 +228,8 @@ fn recent_repairs(checks: &Checks, now_seconds: u64, out: &mut Judgment) {
         .advise("Check the disk and the memory of its machine. Its log describes the damage.");
 }
 
-fn self_repair(view: &View<'_>, status: &Status, checks: &Checks, out: &mut Judgment) {
+fn self_repair(view: &View<'_>, status: &Status, out: &mut Judgment) {
+    let checks = &status.checks;
     if let Some(why) = &checks.list_error {
         out.problem(format!("the member cannot use its list, and keeps the previous list: {why}"))
             .advise("Correct the file before the member restarts.");

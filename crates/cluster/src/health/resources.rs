@@ -23,8 +23,8 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
                 .about(&name)
                 .advise("Give the member a faster disk, or a disk that no other program uses.");
         }
-        let checks = view.survey.status(url).and_then(|status| status.checks.as_ref());
-        let Some(vitals) = checks.and_then(|checks| checks.vitals.as_ref()) else { continue };
+        let vitals = view.survey.status(url).and_then(|status| status.checks.vitals.as_ref());
+        let Some(vitals) = vitals else { continue };
         if vitals.disk_hangs {
             let finding =
                 out.problem("a write to the disk has taken longer than the request timeout");
@@ -88,9 +88,8 @@ fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment
 /// others' faults from [`archive`], until that member fails or is replaced.
 fn archiving_members(view: &View<'_>, out: &mut Judgment) {
     let members = || {
-        view.statuses().filter_map(|(url, status)| {
-            Some((url, status.mode, status.checks.as_ref()?.vitals.as_ref()?))
-        })
+        view.statuses()
+            .filter_map(|(url, status)| Some((url, status.mode, status.checks.vitals.as_ref()?)))
     };
     // An observer may be the only member with an archive, and needs none itself.
     let is_expected = members().any(|(_, mode, vitals)| {
@@ -117,7 +116,7 @@ fn archiving_members(view: &View<'_>, out: &mut Judgment) {
 fn archive(view: &View<'_>, out: &mut Judgment) {
     const LOGS: &str = "The members' logs show the cause.";
     let led = || view.survey.running().filter(|(.., member)| member.leader != 0);
-    let vitals = || led().filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref());
+    let vitals = || led().filter_map(|(_, status, _)| status.checks.vitals.as_ref());
     let all = || vitals().filter_map(|vitals| vitals.archive.as_ref());
     // Report only a lag above a minute, because one sample cannot show whether a shorter lag
     // persists. The lag counts from a member's start, so ignore a short lag on a member that has

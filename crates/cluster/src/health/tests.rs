@@ -30,11 +30,11 @@ fn healthy() -> [Status; 3] {
             members: rows.to_vec(),
             ..MemberStatus::default()
         }),
-        checks: Some(Checks {
+        checks: Checks {
             repair: Some(RepairTest::default()),
             read_age_ms: Some(0),
             ..Checks::default()
-        }),
+        },
         ..Status::default()
     })
 }
@@ -66,7 +66,7 @@ fn member(status: &mut Status) -> &mut MemberStatus {
 }
 
 fn checks(status: &mut Status) -> &mut Checks {
-    status.checks.as_mut().unwrap()
+    &mut status.checks
 }
 
 fn vitals(status: &mut Status) -> &mut Vitals {
@@ -112,14 +112,14 @@ fn authentication_is_judged_by_the_most_advanced_member() {
 fn an_outdated_lack_of_a_leader_is_not_a_problem() {
     use crate::ReasonKind::{NoLeader, Other};
     for (reason, kind, leader, is_undecided) in [
-        ("has no leader", Other, 1, true),
+        ("has no leader", NoLeader, 1, true),
         ("no quorum: a and b are down", NoLeader, 1, true),
         ("has no leader", NoLeader, 0, false),
         ("the lists differ", Other, 1, false),
     ] {
         let survey = with_c(|c| {
             c.reason = Some(reason.into());
-            c.reason_kind = Some(kind);
+            c.reason_kind = kind;
             member(c).leader = leader;
         });
         assert_eq!(judge(&survey, &Evidence::default()).is_undecided(), is_undecided, "{reason}");
@@ -171,14 +171,13 @@ fn missing_or_old_evidence_is_not_good() {
 
 #[test]
 fn a_mixed_cluster_is_healthy_if_a_member_tells_of_the_leader() {
-    let mut survey = with_c(|c| c.checks = None);
+    let mut survey = survey(healthy());
     let etcd = ProbeResult::Etcd(Roster {
         cluster: 7,
         members: member(&mut healthy()[0]).members.clone(),
     });
     survey.answers.insert("http://a".into(), etcd.clone());
     expect(true, "Not checked on a", survey.clone());
-    expect(true, "Not checked on c", survey.clone());
     survey.answers.values_mut().for_each(|answer| *answer = etcd.clone());
     expect(false, "--user", survey);
 }
@@ -215,11 +214,7 @@ fn what_will_fail_later_is_a_problem_now() {
             (ms, ms);
     };
     expect(false, "last 90 s", with_all(c_has_restarted));
-    expect(
-        false,
-        "no connection",
-        with_c(|c| c.checks.get_or_insert_default().unconnected = vec![1, 2]),
-    );
+    expect(false, "no connection", with_c(|c| c.checks.unconnected = vec![1, 2]));
     expect(false, "is stopping", with_c(|c| vitals(c).is_stopping = true));
     expect(false, "95 %", with_c(|c| (vitals(c).in_use, vitals(c).quota) = (96, Some(100))));
     expect(false, "has expired", expiring(99));

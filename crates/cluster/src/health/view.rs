@@ -25,9 +25,9 @@ impl Survey {
         }
     }
 
-    /// Returns the self-check results of all processes that report them.
+    /// Returns the self-check results of all processes that run etch.
     pub fn checks(&self) -> impl Iterator<Item = &Checks> {
-        self.answers.values().filter_map(|answer| answer.status()?.checks.as_ref())
+        self.answers.values().filter_map(|answer| Some(&answer.status()?.checks))
     }
 }
 

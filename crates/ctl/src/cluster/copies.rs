@@ -29,7 +29,7 @@ pub struct Copies {
     pub archive: Option<ArchiveEnd>,
 }
 
-/// Compares a copy with the `chosen` data. A process of an older release sends no position.
+/// Compares a copy with the `chosen` data. A position that could not be read is `None`.
 fn compare(
     copy: Option<&CopyPosition>,
     chosen: Option<&CopyPosition>,
@@ -63,7 +63,7 @@ impl Copies {
         let row = |name: &str, state: &str, position: Option<&CopyPosition>| {
             let [term, index] = [position.map(|at| at.term), position.map(|at| at.index)]
                 .map(|number| number.filter(|n| *n > 0).map_or("-".into(), |n| n.to_string()));
-            let mark = match chosen.map(|chosen| compare(position, chosen.position().as_ref())) {
+            let mark = match chosen.map(|chosen| compare(position, Some(&chosen.position()))) {
                 Some(Ok(Ordering::Greater)) => "<- newer than the members",
                 Some(Err(_)) => "<- cannot be ordered",
                 Some(Ok(_)) | None => "",
@@ -103,7 +103,7 @@ impl Copies {
 
     /// Returns the paragraphs of the recovery plan about these copies. `name` is the chosen member.
     pub fn recovery_advice(&self, name: &str, chosen: &MemberStatus) -> Vec<String> {
-        let position = chosen.position();
+        let position = Some(chosen.position());
         let best = self.best_replica(position.as_ref());
         let describe = |replica: &Replica| {
             format!("{} (revision {})", visible(replica.name.as_bytes()), replica.revision)
@@ -180,7 +180,7 @@ fn archive_advice(
         }
     };
     let ending = format!("It ends with {}", describe(end));
-    match compare(end.position.as_ref(), chosen.position().as_ref()) {
+    match compare(end.position.as_ref(), Some(&chosen.position())) {
         Ok(Ordering::Greater) => {
             let remedy = match best_replica {
                 Some(replica) => {
@@ -238,13 +238,13 @@ mod tests {
     use super::*;
 
     fn member(index: u64) -> MemberStatus {
-        let known = MemberStatus { revision: 5, raised_to: Some(0), ..MemberStatus::default() };
+        let known = MemberStatus { revision: 5, ..MemberStatus::default() };
         MemberStatus { last_term: 2, last_index: index, applied: index, ..known }
     }
 
-    /// Replicas named r0, r1 and so on, and an archive, at these indexes. 0 stands for an older release.
+    /// Replicas named r0, r1 and so on, and an archive, at these indexes. 0 stands for an unknown position.
     fn copies(replicas: &[u64], archive: u64) -> Copies {
-        let position = |index| member(index).position().filter(|_| index > 0);
+        let position = |index| (index > 0).then(|| member(index).position());
         let replica = |(number, index): (usize, &u64)| Replica {
             name: format!("r{number}"),
             position: position(*index),
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn a_restore_warns_only_of_copies_that_may_have_more() {
         let warnings = |replica, archive| {
-            copies(&[replica], archive).restore_warnings(member(10).position().as_ref()).join(" ")
+            copies(&[replica], archive).restore_warnings(Some(&member(10).position())).join(" ")
         };
         assert_eq!(warnings(10, 9), "");
         assert!(warnings(11, 10).starts_with("The replica r0 is newer"));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use etch_cli::Failure;
 use etch_client::EtcdError;
 use etch_cluster::health::{Archive, View, Vitals};
-use etch_cluster::{Evidence, InitQuery, MemberStatus, Mode, Survey};
+use etch_cluster::{Evidence, InitQuery, Mode, Survey};
 
 use super::peers::Peers;
 use crate::exit;
@@ -14,8 +14,6 @@ use crate::wait::{Attempt, Wait};
 
 /// How long `cluster init` waits for an election or a membership change in the existing cluster to finish.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// What older releases add to the revision in a restore.
-const OLD_RESTORE_RAISE: i64 = 1_000_000_000;
 const HOW_TO_REPLACE: &str = "To replace its data, stop all members, move their data directories and any --wal-dir \
     away, start them, and repeat this command";
 /// The same for members without `--auto-join`, which would create an empty cluster if they started without data.
@@ -30,9 +28,6 @@ pub struct RequestedCluster<'a> {
     pub query: &'a InitQuery,
     /// The data to restore, as [`InitQuery::source`] describes it.
     pub source: Option<&'a str>,
-    /// Whether this command may have created the cluster itself: all members were empty, and the
-    /// init request got no response.
-    pub may_have_founded: bool,
 }
 
 /// Fails unless the members form a single cluster that matches `wanted`.
@@ -95,13 +90,8 @@ fn check_restored(
 ) -> Result<(), Attempt> {
     let recorded = restored_from(survey);
     let query = wanted.query;
-    // Older releases do not record a restore. It shows only in their revision.
-    let looks_restored =
-        |member: &MemberStatus| member.recoveries.is_none() && member.revision > OLD_RESTORE_RAISE;
     let wants_latest = query.moment.as_deref() == Some("latest") && query.timeline.is_none();
-    let has_unrecorded_restore =
-        wanted.may_have_founded && survey.running().any(|(.., member)| looks_restored(member));
-    if has_unrecorded_restore || wants_latest && continues_archive(survey) {
+    if wants_latest && continues_archive(survey) {
         return Ok(());
     }
     if recorded == Some(source) {
@@ -149,16 +139,15 @@ fn archives(survey: &Survey) -> impl Iterator<Item = &Archive> {
 /// Returns the health data (`Vitals`) reported by each voter that has a leader.
 fn led_vitals(survey: &Survey) -> impl Iterator<Item = &Vitals> {
     let led = survey.running().filter(|(.., member)| member.is_voter() && member.leader != 0);
-    led.filter_map(|(_, status, _)| status.checks.as_ref()?.vitals.as_ref())
+    led.filter_map(|(_, status, _)| status.checks.vitals.as_ref())
 }
 
 async fn has_auth(peers: &Peers, survey: &Survey) -> Option<bool> {
-    let told =
-        survey.running().filter_map(|(_, s, m)| Some((m.applied, s.checks.as_ref()?.has_auth?)));
+    let told = survey.running().filter_map(|(_, s, m)| Some((m.applied, s.checks.has_auth?)));
     if let Some((_, has_auth)) = told.max() {
         return Some(has_auth);
     }
-    // etcd and older etch releases report the authentication status only on their client ports.
+    // etcd reports the authentication status only on its client ports.
     let evidence = Evidence::default();
     for url in View::new(survey, &evidence).table.iter().flat_map(|row| &row.client_urls) {
         let Ok(client) = peers.parts.client_of(url).await else { continue };
@@ -190,12 +179,7 @@ mod tests {
         let query = &InitQuery::parse(query).expect("a query");
         let survey = survey([voter("a", 1, 7), voter("b", 1, 7), c].map(etch));
         let source = query.source(None);
-        let wanted = RequestedCluster {
-            existing: CLUSTER,
-            query,
-            source: source.as_deref(),
-            may_have_founded: false,
-        };
+        let wanted = RequestedCluster { existing: CLUSTER, query, source: source.as_deref() };
         compare(&survey, &wanted, || has_auth).is_ok()
     }
 
@@ -205,7 +189,7 @@ mod tests {
             let mut c = voter("c", 1, 7);
             c.member.as_mut().expect("it runs").restored_from =
                 Some("the archive at latest".into());
-            let vitals = c.checks.get_or_insert_default().vitals.get_or_insert_default();
+            let vitals = c.checks.vitals.get_or_insert_default();
             vitals.archive = Some(Archive { oldest: 1, is_shared, ..Archive::default() });
             assert_eq!(holds("from-archive=latest", c, None), !is_shared);
         }
@@ -215,17 +199,12 @@ mod tests {
     fn an_unconfirmed_restore_of_latest_is_neither_accepted_nor_discarded() {
         let query = &InitQuery::parse("from-archive=latest").expect("a query");
         let source = query.source(None);
-        let wanted = RequestedCluster {
-            existing: CLUSTER,
-            query,
-            source: source.as_deref(),
-            may_have_founded: false,
-        };
+        let wanted = RequestedCluster { existing: CLUSTER, query, source: source.as_deref() };
         for (leader, cause) in [(0, "no leader"), (1, "no backup yet")] {
             let members = ["a", "b", "c"].map(|name| {
                 let mut status = voter(name, leader, 7);
                 status.member.as_mut().expect("it runs").restored_from = source.clone();
-                let vitals = status.checks.get_or_insert_default().vitals.get_or_insert_default();
+                let vitals = status.checks.vitals.get_or_insert_default();
                 vitals.archive = Some(Archive::default());
                 etch(status)
             });
@@ -256,7 +235,7 @@ mod tests {
             [("latest", false, true), ("latest", true, false), ("rev:7", false, false)]
         {
             let mut c = c();
-            let vitals = c.checks.get_or_insert_default().vitals.get_or_insert_default();
+            let vitals = c.checks.vitals.get_or_insert_default();
             vitals.archive = Some(Archive { oldest: 1, is_shared, ..Archive::default() });
             assert_eq!(holds(&format!("from-archive={moment}"), c, None), want);
         }

@@ -28,13 +28,13 @@ pub fn rows() -> Vec<Row> {
 }
 
 pub fn empty(name: &str) -> Status {
-    let name = name.into();
     let version = "1.2.3".into();
     let list = list(&NAMES);
     let repair = Some(RepairTest::default());
-    let checks = Some(Checks { repair, read_age_ms: Some(0), ..Checks::default() });
+    let checks = Checks { repair, read_age_ms: Some(0), ..Checks::default() };
     Status {
-        name,
+        name: name.into(),
+        url: url(name),
         version,
         list,
         checks,

@@ -74,16 +74,15 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     // Restart `--wait-timeout`, because a restore from the archive may have used it up.
     let mut wait = if query.moment.is_some() { Wait::always(matches) } else { wait };
     let listed = survey.list.entries();
-    let wanted =
-        |existing, may_have_founded| RequestedCluster { existing, query, source, may_have_founded };
+    let wanted = |existing| RequestedCluster { existing, query, source };
     match outcome {
         Outcome::Existed(cluster) => {
-            existing::check(&peers, wait, &wanted(cluster, false))?;
+            existing::check(&peers, wait, &wanted(cluster))?;
             let survey = votes::wait_for_existing(&peers, wait, cluster)?;
             return print_existing(&survey, cluster, source);
         }
         Outcome::ProbablyCreated(cluster) => {
-            existing::check(&peers, wait, &wanted(cluster, true))?;
+            existing::check(&peers, wait, &wanted(cluster))?;
             print_line(&format!("Cluster {cluster:x} exists."))?;
             copies::print_restored(&survey)?;
         }

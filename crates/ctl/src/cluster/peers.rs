@@ -194,7 +194,7 @@ impl Peers {
     }
 
     /// Asks the member that advertises `url` for the latest point to which `cluster` can be
-    /// restored. Returns `None` if the member has no archive, or is an older release.
+    /// restored. Returns `None` if the member has no archive.
     pub async fn archive_end(&self, url: &str, cluster: u64) -> Option<ArchiveEnd> {
         let url = self.reachable(url);
         let path = format!("{ARCHIVE_PATH}?cluster={cluster}");
@@ -337,7 +337,7 @@ fn without_repetition(url: &str, why: &str) -> String {
 
 /// The URL under which the other members know the process that answers at `seed`.
 fn advertised_url<'a>(status: &'a Status, seed: &'a str) -> &'a str {
-    if status.mode == Mode::AutoJoin && !status.url.is_empty() {
+    if status.mode == Mode::AutoJoin {
         return &status.url;
     }
     let row = status.member.as_ref().and_then(|us| us.members.iter().find(|row| row.id == us.id));

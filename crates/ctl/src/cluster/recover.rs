@@ -209,11 +209,9 @@ Make sure that a is off, not just unreachable.
         let check = |status| check_recovered(&with(status), &plan).map_err(|a| a.is_temporary);
         assert_eq!(check(voter("b", 0, 7)), Err(true));
         assert_eq!(check(voter("b", 2, 9)), Ok(()));
-        // The reason text decides only for version 0.1, which sends no `reason_kind`.
         for (reason, reason_kind, is_temporary) in [
-            ("no space", Some(ReasonKind::RecoveryFailed), false),
-            ("recovery has failed: no space", Some(ReasonKind::Other), true),
-            ("recovery has failed: no space", None, false),
+            ("no space", ReasonKind::RecoveryFailed, false),
+            ("recovery has failed: no space", ReasonKind::Other, true),
         ] {
             let status = Status { reason: Some(reason.into()), reason_kind, ..voter("b", 0, 7) };
             assert_eq!(check(status), Err(is_temporary));

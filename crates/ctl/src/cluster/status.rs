@@ -203,7 +203,7 @@ c     3   voter   etcd     3.6.4    -    -      NOSPACE
 
 c: the member has the alarm NOSPACE, so the cluster refuses writes
   Compact or raise the quota, and defragment members that run etcd. Then run `etchctl alarm disarm`.
-Not checked on c (etcd or an older etch): contact with the leader, space, certificates.
+Not checked on c (etcd): contact with the leader, space, certificates.
 etcd reports its lag and size only on its client port, which may need --user or --cert.
 ";
         assert_eq!((report.text(0).as_str(), report.healthy), (want, false));

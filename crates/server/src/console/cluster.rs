@@ -20,7 +20,6 @@ use tokio::sync::Mutex;
 use super::summary::Condition;
 use crate::judgment;
 use crate::shared::Shared;
-use crate::vitals::VITALS_PATH;
 
 /// How long the polled status of the members is cached for all open console pages.
 const MAX_AGE: Duration = Duration::from_secs(2);
@@ -184,16 +183,11 @@ async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) ->
             if status.state == State::Observer {
                 line.role = status.state.name();
             }
-            if let Some(checks) = &status.checks {
-                line.repaired_at.clone_from(&checks.repaired_at);
-            }
+            line.repaired_at.clone_from(&status.checks.repaired_at);
             if let Some(running) = &status.member {
                 (line.applied, line.size) = (Some(running.applied), Some(running.db_size));
                 line.integrity.clone_from(&running.integrity);
-                line.vitals = match &status.checks {
-                    Some(checks) => checks.vitals.clone(),
-                    None => page(member, url, VITALS_PATH).await,
-                };
+                line.vitals.clone_from(&status.checks.vitals);
             }
         }
         Some(ProbeResult::Etcd(_)) => {

@@ -1,5 +1,4 @@
-//! The pages of `etchctl cluster` on the peer port: status, init and recover, and the vitals. They
-//! need no quorum.
+//! The pages of `etchctl cluster` on the peer port: status, init and recover. They need no quorum.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write as _};
@@ -29,7 +28,6 @@ use crate::judgment;
 use crate::process::join_state::{Init, InitialData, JoinState, NEEDS_PASSWORD, Request, Upload};
 use crate::process::replica_state::PeerTrust;
 use crate::services::auth::check_password;
-use crate::vitals::VITALS_PATH;
 
 /// How long an upload may pause.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,7 +62,7 @@ impl Process<'_> {
 
 /// Whether [`respond`] answers this path.
 pub(super) fn has_page(path: &str) -> bool {
-    matches!(path, STATUS_PATH | VITALS_PATH | ARCHIVE_PATH | INIT_PATH | RECOVER_PATH)
+    matches!(path, STATUS_PATH | ARCHIVE_PATH | INIT_PATH | RECOVER_PATH)
 }
 
 /// Answers a request for one of the `etchctl cluster` endpoints.
@@ -75,20 +73,15 @@ pub(super) async fn respond(
     body: PlainBody,
 ) -> Response<Bytes> {
     let path = head.uri.path();
-    let method = if matches!(path, STATUS_PATH | VITALS_PATH | ARCHIVE_PATH) {
-        Method::GET
-    } else {
-        Method::POST
-    };
+    let method =
+        if matches!(path, STATUS_PATH | ARCHIVE_PATH) { Method::GET } else { Method::POST };
     if head.method != method {
         return wrong_method(path, &method);
     }
     let join = match process {
-        Process::Running(net) if path == VITALS_PATH => return json(&net.shared.vitals()),
         Process::Running(net) if path == STATUS_PATH => {
             return json(&judgment::status(&net.shared));
         }
-        Process::Waiting(..) if path == VITALS_PATH => return not_found(),
         Process::Running(net) => match &net.shared.join {
             Some(join) => join,
             None => return not_found(),

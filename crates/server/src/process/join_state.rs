@@ -356,7 +356,7 @@ impl JoinState {
         if !self.config.mode().is_member() {
             // Report no member, so that membership decisions never count a replica.
             let Report { state, reason, .. } = self.report.borrow().clone();
-            let checks = Some(Checks { replicas: self.replicas(), ..Checks::default() });
+            let checks = Checks { replicas: self.replicas(), ..Checks::default() };
             return Status { state, reason, checks, ..bare_status(&self.config) };
         }
         let ListState { list, error } = self.list.latest();
@@ -378,7 +378,7 @@ impl JoinState {
             instance: current.instance,
             state,
             reason,
-            reason_kind: Some(reason_kind),
+            reason_kind,
             list,
             is_recovering,
             member,
@@ -386,10 +386,10 @@ impl JoinState {
             url: etch_config::urls::join(&self.config.initial_advertise_peer_urls),
             restored: current.restored.clone(),
             restored_copy: current.restored_copy.clone(),
-            checks: Some(Checks {
+            checks: Checks {
                 has_password_file: !self.config.auto_join.password_file.is_empty(),
                 ..current.checks(list_error)
-            }),
+            },
             ..bare_status(&self.config)
         }
     }

@@ -163,7 +163,7 @@ impl Monitor<'_> {
         integrity.is_withheld = is_outvoted;
         integrity.is_refuted = is_refuted;
         integrity.is_in_doubt = is_in_doubt;
-        integrity.keys_differ = Some(keys_differ);
+        integrity.keys_differ = keys_differ;
         integrity.has_majority = has_majority;
         let before = std::mem::replace(&mut integrity.difference, difference.clone());
         drop(integrity);

@@ -26,8 +26,6 @@ pub(super) struct Directory {
 const LOCK: &str = "replica.lock";
 /// The file with the ID of the cluster from which the last complete copy came.
 const CLUSTER_ID: &str = "cluster-id";
-/// The kept files of etch 0.2. They are reported, but only the operator deletes them.
-const FORMERLY_KEPT: [&str; 2] = ["kept-1.db", "kept-2.db"];
 /// The maximum number of kept files.
 const KEPT_MAX: usize = 3;
 /// Ends the name of a file that is kept only because a compaction has prevented the comparison.
@@ -112,7 +110,7 @@ impl Directory {
         }
     }
 
-    /// Returns the cluster of the last complete copy, if it is known. etch 0.2 did not record it.
+    /// Returns the cluster of the last complete copy, if it is known.
     pub fn cluster(&self) -> io::Result<Option<u64>> {
         let text = absent_as_none(fs::read(self.path.join(CLUSTER_ID)))?.unwrap_or_default();
         Ok(u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok())
@@ -166,11 +164,9 @@ impl Directory {
 
     /// Returns the paths of all kept files, oldest first.
     pub fn kept_files(&self) -> Vec<String> {
-        let former = FORMERLY_KEPT.iter().map(|name| self.path.join(name));
-        let numbered = self.numbered().unwrap_or_default().into_iter().map(|(_, path)| path);
         // Lossy: the list is only reported.
-        let paths = former.filter(|path| path.exists()).chain(numbered);
-        paths.map(|path| path.display().to_string()).collect()
+        let files = self.numbered().unwrap_or_default();
+        files.into_iter().map(|(_, path)| path.display().to_string()).collect()
     }
 
     /// Lists the files that [`Self::keep_previous`] has named, with their numbers, oldest first.

@@ -31,7 +31,7 @@ impl World {
             mode: if host == OBSERVER { Mode::Observer } else { Mode::AutoJoin },
             state: agent.report.state,
             reason: agent.report.reason.clone(),
-            reason_kind: Some(agent.report.reason_kind),
+            reason_kind: agent.report.reason_kind,
             list: self.auto.hosts[host].list.clone(),
             is_recovering: agent.report.is_recovering,
             member: self.running(host).map(Process::status),

@@ -180,7 +180,7 @@ impl Process {
             last_index,
             applied: view.applied(),
             revision: state.store().revision(),
-            recoveries: Some(state.members().last_raise().recoveries),
+            recoveries: state.members().last_raise().recoveries,
             members: state.members().iter().cloned().collect(),
             integrity: Some(Integrity {
                 is_on: true,
