@@ -4,6 +4,7 @@
 mod auth;
 mod checks;
 mod cluster;
+mod lines;
 mod process;
 mod replicas;
 mod resources;
@@ -17,6 +18,7 @@ use std::fmt;
 use serde::Serialize;
 
 pub use self::checks::{Archive, Certificate, Checks, FailedCopies, RepairTest, Replica, Vitals};
+pub use self::lines::Line;
 pub use self::view::View;
 use crate::{MemberStatus, Survey};
 

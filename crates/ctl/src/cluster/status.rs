@@ -10,7 +10,7 @@ use etch_cluster::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, j
 use futures_util::future::{join, join_all};
 
 use super::peers::Peers;
-use crate::display::cluster_status::{Line, Report};
+use crate::display::cluster_status::Report;
 use crate::exit;
 use crate::member::status as client_port;
 use crate::wait::Attempt;
@@ -51,18 +51,16 @@ pub fn report_once(
     }
 }
 
-/// What is known about a server that lacks etch's status page, from its other endpoints.
+/// What is known about a member that runs etcd, and so has no status page.
 #[derive(Default)]
 struct Etcd {
     version: Option<String>,
     /// The status that the server reported on its client port.
     member: Option<MemberStatus>,
-    /// `etcd` or `etch`. Early releases of etch also lack the status page.
-    program: Option<&'static str>,
 }
 
-/// Queries the version and client port of each member that lacks etch's status page. The result is
-/// keyed by peer URL.
+/// Queries the version and client port of each member that runs etcd. The result is keyed
+/// by peer URL.
 async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
     let is_etcd = |(_, answer): &(&String, &ProbeResult)| matches!(answer, ProbeResult::Etcd(_));
     let etcds: Vec<_> = survey.answers.iter().filter(is_etcd).collect();
@@ -78,11 +76,10 @@ async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
     };
     let versions = join_all(etcds.iter().map(|(url, _)| peers.etcd_version(url)));
     let (versions, answers) = join(versions, join_all(endpoints.into_iter().map(probe))).await;
-    let answers: Vec<_> = answers.iter().flatten().map(|a| (member_status(a), a.server)).collect();
+    let answers: Vec<_> = answers.iter().flatten().map(member_status).collect();
     let etcd = |(row, version): (Option<&Row>, _)| {
-        let own = answers.iter().find(|(member, _)| row.is_some_and(|row| row.id == member.id));
-        let (member, program) = own.cloned().unzip();
-        Etcd { version, member, program: program.flatten() }
+        let own = answers.iter().find(|member| row.is_some_and(|row| row.id == member.id));
+        Etcd { version, member: own.cloned() }
     };
     etcds.iter().map(|(url, _)| (*url).clone()).zip(rows().zip(versions).map(etcd)).collect()
 }
@@ -108,52 +105,18 @@ fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
     rows.iter().find(|row| row.peer_urls.iter().any(|own| own == url))
 }
 
-/// Builds the output row for one peer URL. Returns `None` if the URL does not answer and appears
-/// only in an outdated member table.
-fn line(view: &View<'_>, url: &str, answer: &ProbeResult, etcd: Option<&Etcd>) -> Option<Line> {
-    let row = view.row(url);
-    let mut line = Line { name: view.name(url), peer_url: url.into(), ..Line::default() };
-    let mut id = row.map(|row| row.id);
-    line.role = row.map(|row| if row.is_learner { "learner" } else { "voter" });
-    match answer {
-        ProbeResult::Silent(_) if row.is_none() && !view.is_listed(url) => return None,
-        ProbeResult::Silent(why) => line.reason = Some(format!("no answer: {why}")),
-        ProbeResult::Etcd(_) => {
-            line.program = etcd.and_then(|etcd| etcd.program).or(Some("etcd"));
-            line.version = etcd.and_then(|etcd| etcd.version.clone());
-        }
-        ProbeResult::Etch(status) => {
-            (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
-            (line.role, line.reason) = (Some(status.state.name()), status.reason.clone());
-            id = status.member.as_ref().map(|member| member.id);
-        }
-    }
-    line.reached = line.program.is_some();
-    line.id = id.map(|id| format!("{id:x}"));
-    if id.is_some() && id == view.leader {
-        line.role = Some("leader");
-    }
-    if let Some(member) = view.member(url) {
-        (line.lag, line.size) = (Some(view.lag(member)), Some(member.db_size));
-        line.integrity.clone_from(&member.integrity);
-        line.avoids_leadership = member.avoids_leadership;
-    }
-    let alarms = view.alarms().into_iter().filter(|(owner, _)| Some(*owner) == id);
-    line.alarms = alarms.map(|(_, alarm)| alarm.clone()).collect();
-    Some(line)
-}
-
 fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
     let told = etcds.iter().filter_map(|(url, etcd)| Some((url.clone(), etcd.member.clone()?)));
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000;
     let evidence = Evidence { now_ms, etcds: told.collect(), ..Evidence::default() };
     let view = View::new(survey, &evidence);
     let judgment = judge(survey, &evidence);
-    let mut members: Vec<Line> =
-        survey.answers.iter().filter_map(|(url, a)| line(&view, url, a, etcds.get(url))).collect();
-    // A member with several peer URLs gets only one row, preferably for a URL that answers.
-    members.sort_by_key(|line| (line.name.clone(), line.id.clone(), !line.reached));
-    members.dedup_by(|a, b| a.id.is_some() && (&a.name, &a.id) == (&b.name, &b.id));
+    let mut members = view.lines();
+    for line in &mut members {
+        if let Some(etcd) = etcds.get(&line.peer_url) {
+            line.version.clone_from(&etcd.version);
+        }
+    }
     let general = judgment.findings.iter().filter(|finding| finding.member.is_none());
     let mut notes: Vec<String> = general.map(|finding| finding.text.clone()).collect();
     if members.iter().any(|line| line.program == Some("etcd") && line.size.is_none()) {

@@ -5,8 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use etch_cli::Failure;
 use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
-use etch_cluster::health::Replica;
-use etch_cluster::{Integrity, Judgment};
+use etch_cluster::Judgment;
+use etch_cluster::health::{Line, Replica};
 use etch_gotext as go;
 use serde::Serialize;
 
@@ -43,67 +43,29 @@ pub struct Report {
     pub judgment: Judgment,
 }
 
-/// One member's row in the report. Unknown values are `None`.
-#[derive(Default, Serialize)]
-pub struct Line {
-    /// The member's name, or its peer URL if it has no name.
-    pub name: String,
-    /// The member's ID.
-    pub id: Option<String>,
-    /// The member's peer URL.
-    pub peer_url: String,
-    /// `leader`, or the name of the member's state, such as `voter` or `joining`.
-    pub role: Option<&'static str>,
-    /// Whether the member's peer port has answered.
-    pub reached: bool,
-    /// `etch` or `etcd`.
-    pub program: Option<&'static str>,
-    /// The version of `program`.
-    pub version: Option<String>,
-    /// How many applied entries the member is behind the most advanced member.
-    pub lag: Option<u64>,
-    /// The size of the member's database file in bytes.
-    pub size: Option<u64>,
-    /// The member's active alarms.
-    pub alarms: Vec<String>,
-    /// What the member is waiting for, or what is wrong.
-    pub reason: Option<String>,
-    /// The results of the member's integrity checks. etcd and older etch releases have none.
-    pub integrity: Option<Integrity>,
-    /// Whether the member runs with `--avoid-leadership`. The field is left out if it is false.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub avoids_leadership: bool,
+fn check_cells(line: &Line, now_s: u64) -> Option<Vec<String>> {
+    let integrity = line.integrity.as_ref()?;
+    let age = |at: Option<u64>| at.map_or("-".into(), |at| ago(now_s.saturating_sub(at)));
+    Some(vec![
+        shorten(&visible(line.name.as_bytes()), WIDTH / 2),
+        age(integrity.scrubbed_at),
+        age(integrity.compared_at),
+        if integrity.is_on { format!("{}%", integrity.checksummed_percent) } else { "off".into() },
+    ])
 }
 
-impl Line {
-    fn check_cells(&self, now_s: u64) -> Option<Vec<String>> {
-        let integrity = self.integrity.as_ref()?;
-        let age = |at: Option<u64>| at.map_or("-".into(), |at| ago(now_s.saturating_sub(at)));
-        Some(vec![
-            shorten(&visible(self.name.as_bytes()), WIDTH / 2),
-            age(integrity.scrubbed_at),
-            age(integrity.compared_at),
-            if integrity.is_on {
-                format!("{}%", integrity.checksummed_percent)
-            } else {
-                "off".into()
-            },
-        ])
-    }
-
-    fn cells(&self, name_width: usize) -> Vec<String> {
-        let cells = [
-            Some(shorten(&visible(self.name.as_bytes()), name_width)),
-            self.id.clone(),
-            self.role.map(str::to_owned),
-            self.program.map(str::to_owned),
-            self.version.as_ref().map(|version| visible(version.as_bytes())),
-            self.lag.map(|lag| lag.to_string()),
-            self.size.map(go::size),
-            (!self.alarms.is_empty()).then(|| self.alarms.join(",")),
-        ];
-        cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
-    }
+fn member_cells(line: &Line, name_width: usize) -> Vec<String> {
+    let cells = [
+        Some(shorten(&visible(line.name.as_bytes()), name_width)),
+        line.id.clone(),
+        line.role.map(str::to_owned),
+        line.program.map(str::to_owned),
+        line.version.as_ref().map(|version| visible(version.as_bytes())),
+        line.lag.map(|lag| lag.to_string()),
+        line.size.map(go::size),
+        (!line.alarms.is_empty()).then(|| line.alarms.join(",")),
+    ];
+    cells.into_iter().map(|cell| cell.unwrap_or_else(|| "-".to_owned())).collect()
 }
 
 impl Report {
@@ -120,12 +82,13 @@ impl Report {
     }
 
     fn checks(&self, now_s: u64, table: impl Fn(Vec<Vec<String>>) -> String) -> String {
-        let rows: Vec<_> = self.members.iter().filter_map(|line| line.check_cells(now_s)).collect();
+        let rows: Vec<_> =
+            self.members.iter().filter_map(|line| check_cells(line, now_s)).collect();
         if rows.is_empty() { String::new() } else { format!("\n{}", table(rows)) }
     }
 
     fn cells(&self, name_width: usize) -> Vec<Vec<String>> {
-        self.members.iter().map(|line| line.cells(name_width)).collect()
+        self.members.iter().map(|line| member_cells(line, name_width)).collect()
     }
 
     fn replicas(&self, table: impl Fn(Vec<Vec<String>>) -> String) -> String {

@@ -1,19 +1,17 @@
 //! Polls the peer ports of all members for the status that the console shows. Polling happens on
 //! demand.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etch_cluster::health::{Replica, View, Vitals};
-use etch_cluster::{Evidence, Integrity, Judgment, ProbeResult, Row, State, Survey, judge};
+use etch_cluster::health::{self, Replica, View, Vitals};
+use etch_cluster::{Evidence, Integrity, Judgment, ProbeResult, Row, Survey, judge};
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_raft_transport::CallLimits;
 use futures_util::future::join_all;
 use http::Request;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -30,7 +28,7 @@ const MAX_RATE_INTERVAL_MS: u64 = 60_000;
 const MAX_SYNC_MS: f64 = 500.0;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A row of the console's member table: a member, or a listed machine that has not joined yet.
+/// A row of the console's member table: a [`health::Line`], and what only the console shows.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Line {
@@ -40,8 +38,7 @@ pub struct Line {
     pub client_urls: Vec<String>,
     pub peer_url: String,
     pub state: Condition,
-    /// `leader`, `voter`, `learner` or `observer`, as in `etchctl cluster status`; `none` for a
-    /// machine that is not in the member table.
+    /// The role as in `etchctl cluster status`, or `none`.
     pub role: &'static str,
     pub is_voter: bool,
     /// Whether the member runs and knows a leader.
@@ -69,9 +66,6 @@ pub struct Line {
     pub has_synced: bool,
     pub vitals: Option<Vitals>,
     pub integrity: Option<Integrity>,
-    /// The applied index.
-    #[serde(skip)]
-    pub applied: Option<u64>,
 }
 
 /// The result of polling the status of all members once.
@@ -118,100 +112,64 @@ impl Cluster {
     async fn lines(shared: &Shared, survey: &Survey, before: &[Line]) -> Vec<Line> {
         let member = &*shared.member;
         let rows: Vec<Row> = member.members().iter().cloned().collect();
-        let urls: Vec<String> = rows.iter().flat_map(|row| row.peer_urls.clone()).collect();
-
-        // For each member, choose the first peer URL that responded.
-        let mut wanted: BTreeMap<&String, Option<&Row>> = BTreeMap::new();
-        let is_silent =
-            |url: &&String| matches!(survey.answers.get(*url), Some(ProbeResult::Silent(_)));
-        for row in &rows {
-            wanted.extend(row.peer_urls.iter().min_by_key(is_silent).map(|url| (url, Some(row))));
-        }
         let evidence = Evidence::default();
-        let view = View::new(survey, &evidence);
-        let listed = survey.list.entries().iter().map(|entry| &entry.url);
-        let listed = listed.filter(|url| view.is_listed(url));
-        wanted.extend(listed.filter(|url| !urls.contains(url)).map(|url| (url, None)));
-        let lines = wanted.into_iter().map(|(url, row)| line(shared, survey, url, row));
-        let mut lines = join_all(lines).await;
-
+        let mut view = View::new(survey, &evidence);
+        // A replica knows the members even if none of them answers.
+        if view.table.is_empty() {
+            view.table = &rows;
+        }
+        let mut lines =
+            join_all(view.lines().into_iter().map(|shown| Line::new(member, &view, shown))).await;
         for line in &mut lines {
             let is_same = |old: &&Line| (&old.peer_url, &old.id) == (&line.peer_url, &line.id);
             if let Some(old) = before.iter().find(is_same) {
                 line.compare(old, member);
             }
         }
-        let newest = lines.iter().filter_map(|line| line.applied).max().unwrap_or(0);
-        for line in &mut lines {
-            line.lag = line.applied.map(|applied| newest.saturating_sub(applied));
-        }
-        lines.sort_by(|a, b| a.name.cmp(&b.name));
         lines
     }
 }
 
-async fn line(shared: &Shared, survey: &Survey, url: &str, row: Option<&Row>) -> Line {
-    let member = &shared.member;
-    let name = row.map(|row| row.name.as_str()).filter(|name| !name.is_empty());
-    let answer = survey.answers.get(url);
-    let is_in_contact = match answer {
-        Some(ProbeResult::Etch(status)) => status.member.as_ref().is_some_and(|us| us.leader != 0),
-        Some(ProbeResult::Etcd(_)) => true,
-        Some(ProbeResult::Silent(_)) | None => false,
-    };
-    let mut line = Line {
-        state: Condition::of(answer),
-        is_in_contact,
-        name: name.unwrap_or_else(|| survey.name(url)).to_owned(),
-        id: row.map(|row| format!("{:x}", row.id)),
-        client_urls: row.map(|row| row.client_urls.clone()).unwrap_or_default(),
-        peer_url: url.to_owned(),
-        role: match row {
-            None => "none",
-            Some(row) if row.is_learner => "learner",
-            Some(row) if is_in_contact && row.id == member.view.leader() => "leader",
-            Some(_) => "voter",
-        },
-        is_voter: row.is_some_and(|row| !row.is_learner),
-        is_self: row.is_some_and(|row| row.id == member.identity.member),
-        ..Line::default()
-    };
-    match answer {
-        Some(ProbeResult::Etch(status)) => {
-            (line.program, line.version) = (Some("etch"), Some(status.version.clone()));
-            line.reason.clone_from(&status.reason);
-            if status.state == State::Observer {
-                line.role = status.state.name();
-            }
-            line.repaired_at.clone_from(&status.checks.repaired_at);
-            if let Some(running) = &status.member {
-                (line.applied, line.size) = (Some(running.applied), Some(running.db_size));
-                line.integrity.clone_from(&running.integrity);
-                line.vitals.clone_from(&status.checks.vitals);
-            }
-        }
-        Some(ProbeResult::Etcd(_)) => {
-            #[derive(Deserialize)]
-            struct Versions {
-                etcdserver: String,
-            }
-            let versions: Option<Versions> = page(member, url, "/version").await;
-            (line.program, line.version) = (Some("etcd"), versions.map(|v| v.etcdserver));
-        }
-        Some(ProbeResult::Silent(why)) => line.reason = Some(why.clone()),
-        None => {}
+async fn etcd_version(member: &Member, url: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Versions {
+        etcdserver: String,
     }
-    line
-}
-
-async fn page<T: DeserializeOwned>(member: &Member, url: &str, path: &str) -> Option<T> {
-    let request = Request::get(path).body(Bytes::new()).ok()?;
+    let request = Request::get("/version").body(Bytes::new()).ok()?;
     let limits = CallLimits { time: TIMEOUT, ..CallLimits::default() };
     let answer = member.peers.client.call(&[url.to_owned()], request, limits).await.ok()?;
-    serde_json::from_slice(answer.body()).ok()
+    Some(serde_json::from_slice::<Versions>(answer.body()).ok()?.etcdserver)
 }
 
 impl Line {
+    async fn new(member: &Member, view: &View<'_>, shown: health::Line) -> Self {
+        let url = &shown.peer_url;
+        let row = view.table.iter().find(|row| row.peer_urls.contains(url));
+        let answer = view.survey.answers.get(url);
+        let checks = view.survey.status(url).map(|status| &status.checks);
+        let is_etcd = matches!(answer, Some(ProbeResult::Etcd(_)));
+        Self {
+            state: Condition::of(answer),
+            is_in_contact: is_etcd || view.member(url).is_some_and(|us| us.leader != 0),
+            client_urls: row.map(|row| row.client_urls.clone()).unwrap_or_default(),
+            is_voter: row.is_some_and(|row| !row.is_learner),
+            is_self: shown.id == Some(format!("{:x}", member.identity.member)),
+            repaired_at: checks.map(|checks| checks.repaired_at.clone()).unwrap_or_default(),
+            vitals: checks.and_then(|checks| checks.vitals.clone()),
+            version: if is_etcd { etcd_version(member, url).await } else { shown.version },
+            name: shown.name,
+            id: shown.id,
+            peer_url: shown.peer_url,
+            role: shown.role.unwrap_or("none"),
+            program: shown.program,
+            reason: shown.reason,
+            lag: shown.lag,
+            size: shown.size,
+            integrity: shown.integrity,
+            ..Self::default()
+        }
+    }
+
     /// Computes the request rate and the sync latency from the difference to the previous poll.
     fn compare(&mut self, old: &Line, member: &Member) {
         let (Some(now), Some(then)) = (&self.vitals, &old.vitals) else { return };
