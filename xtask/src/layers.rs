@@ -11,8 +11,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "memory health auth usage repair_log replica_state join_state http slow_requests vitals watchdog traces shared stop judgment limits_thread calls services console ports \
-         gauges archive run host room auto_join replica features server cluster",
+        "memory health auth usage repair_log tls state commands replica_state join_state role http slow_requests vitals watchdog traces shared status stop judgment limits_thread calls services console ports \
+         gauges archive run host room manual auto_join replica start features server cluster",
     ),
 ];
 

@@ -1,17 +1,16 @@
-//! Cluster health monitoring in a running member: builds `/etch/status`, and polls the status of
-//! all members (a survey) for the health metric and the console. `etch_cluster::health`
-//! evaluates the results.
+//! Cluster health monitoring in a running member: polls the status of all members (a survey) for the
+//! health metric and the console. `etch_cluster::health` evaluates the results.
 
 use std::time::Duration;
 
-use etch_cluster::health::Checks;
-use etch_cluster::{Evidence, Mode, ProbeResult, State, Status, Survey, judge};
+use etch_cluster::{Evidence, Mode, ProbeResult, Survey, judge};
 use etch_config::Config;
-use etch_member::auto_join::{member_status, probe};
+use etch_member::auto_join::probe;
 use etch_member::clock::unix_ms;
 use tokio::time::sleep;
 
 use crate::shared::Shared;
+use crate::status::status;
 use crate::vitals::READ_INTERVAL;
 
 /// The interval for polling the status of all members while the cluster is not healthy, or its
@@ -22,43 +21,11 @@ const PAUSES_AT_REST: u32 = 5;
 /// A healthy result expires after this time, and the cluster is then reported as unhealthy.
 const JUDGMENT_AGE_MAX_MS: u64 = 30_000;
 
-/// The body of `/etch/status`.
-pub fn status(shared: &Shared) -> Status {
-    let member = &shared.member;
-    let status = match &shared.join {
-        Some(join) if member.mode == Mode::Replica => return join.status(),
-        Some(join) => join.status(),
-        None => {
-            let us = member_status(member);
-            let state = if us.is_voter() { State::Voter } else { State::Learner };
-            Status { state, member: Some(us), ..shared.status.clone() }
-        }
-    };
-    let last = shared.monitored().clone();
-    let is_published = member.lifecycle.progress().is_published;
-    let transport = &member.peers.transport;
-    let others = || member.other_members().map(|(id, _)| id);
-    let checks = Checks {
-        read_age_ms: is_published.then(|| member.clock.now_ms().saturating_sub(last.read_ms)),
-        client_stall_ms: shared.watchdog.longest_stall().as_millis() as u64,
-        failed_snapshots: member.peers.failed_snapshots.list(),
-        observers: last.observers,
-        unconnected: others().filter(|id| !transport.has_outbound_stream(*id)).collect(),
-        unreached_by: others().filter(|id| !transport.has_inbound_stream(*id)).collect(),
-        has_auth: Some(member.auth.is_enabled()),
-        has_users: member.auth.view().user_names().next().is_some(),
-        vitals: Some(shared.vitals()),
-        replicas: member.peers.links.replicas(),
-        ..status.checks
-    };
-    Status { checks, ..status }
-}
-
 /// Fetches the status of all members. This member's status is read locally, since it may be unable
 /// to reach its own peer URL.
 pub async fn survey(shared: &Shared, config: &Config) -> Survey {
     let member = &shared.member;
-    let ours = status(shared);
+    let ours = status(&shared.role, Some(shared));
     let own: Vec<String> = match member.members().get(member.identity.member) {
         None if ours.mode == Mode::Replica => Vec::new(),
         Some(row) if ours.mode != Mode::AutoJoin => row.peer_urls.clone(),

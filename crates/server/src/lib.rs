@@ -40,6 +40,7 @@ mod server;
 mod services;
 mod shared;
 mod slow_requests;
+mod status;
 mod stop;
 mod traces;
 mod usage;
@@ -61,8 +62,8 @@ pub mod internal {
     pub use crate::auth::jwt;
     pub use crate::features::check_features;
     pub use crate::http::{cleaned, host_name, pairs};
+    pub use crate::process::start::start;
     pub use crate::run::{Deployment, Event};
-    pub use crate::server::start;
 }
 
 #[cfg(doctest)]

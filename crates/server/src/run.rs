@@ -1,6 +1,6 @@
-//! Starts and stops a server, in this order: bind, recover, publish, serve, stop.
+//! Starts and stops a member, in this order: bind, recover, publish, serve, stop.
 //!
-//! The program and the embedding API share all of these phases.
+//! The program and the embedding API share all of these phases. They begin in `process::start`.
 //!
 //! The ports are bound first, so that a wrong address fails before any data is read. A member that
 //! is about to create a cluster alone then listens for a running cluster that already has it
@@ -43,11 +43,12 @@ use tokio::sync::mpsc;
 use crate::archive::Archiver;
 use crate::ports::accept::{self, Listener, NetThreadHandle, NetThreads};
 use crate::ports::bind::{self, ServedPort};
+use crate::ports::early;
 use crate::ports::port::PortKind;
 use crate::ports::router::HttpApis;
 use crate::ports::thread::NetThread;
-use crate::ports::{early, founder};
-use crate::process::join_state::JoinState;
+use crate::process::role::Role;
+use crate::process::tls::TlsFiles;
 use crate::shared::{Shared, stop_limits};
 #[cfg(feature = "tracing")]
 use crate::traces::export::{self, ExportThread};
@@ -68,7 +69,7 @@ pub enum Event<'a> {
 }
 
 /// The callback for [`Event`]s. It is boxed because a generic parameter would make each caller of
-/// [`start`] compile the server's start again.
+/// `start` compile the server's start again.
 pub type OnEvent = Box<dyn FnMut(Event<'_>) + Send>;
 
 /// The kind of cluster that a server belongs to.
@@ -92,37 +93,36 @@ impl Drop for Threads {
     }
 }
 
-/// Binds the ports, recovers the data and starts all threads; also returns the URLs of the gRPC ports. The member then
-/// publishes itself in the background, which needs a quorum. It must not be called from within a runtime.
-pub fn start(
-    config: &Config,
-    log: &Logger,
-    deployment: Deployment,
-    on_event: OnEvent,
-) -> Result<(Threads, Vec<String>), StartError> {
-    let startup = Startup::new(config, memory_shares(config), log)?;
-    let listeners = bind::bind(config, log)?;
-    let config = &bind::with_bound_ports(config, &listeners);
-    let stopped = startup.with_config(config).recover(|us| match deployment {
-        Deployment::General => founder::check_not_called(config, us, &listeners, log),
-        Deployment::Temporary => Ok(()),
-    })?;
-    early::check_listed(config, &stopped, &listeners)?;
-    early::check_hashes(config, &stopped.member, &listeners)?;
-    let urls = bind::grpc_urls(&listeners);
-    Ok((serve(config, stopped, listeners, None, deployment, on_event)?, urls))
+/// Inspects the data directory of a member that is about to start.
+pub fn inspect<'a>(
+    config: &'a Config,
+    tls: &TlsFiles,
+    log: &'a Logger,
+) -> Result<Startup<'a>, StartError> {
+    Startup::new(config, memory_shares(config), Arc::clone(&tls.dialer), log)
 }
 
-/// Starts all threads of a recovered member. The member drops the listeners when it stops. A
-/// listener stays bound for the next member if the caller keeps a clone.
+/// Runs the initial corruption check of a recovered member, and starts all of its threads. The
+/// member then publishes itself in the background, which needs a quorum.
+///
+/// The member drops the listeners when it stops. A listener stays bound for the next member if the
+/// caller keeps a clone.
 pub fn serve(
     config: &Config,
     stopped: Stopped<'_>,
     listeners: Vec<Arc<Listener>>,
-    join: Option<Arc<JoinState>>,
+    role: Role,
     deployment: Deployment,
     on_event: OnEvent,
-) -> anyhow::Result<Threads> {
+) -> Result<Threads, StartError> {
+    role.add_metrics(&stopped.member.metrics);
+    role.process().current().member = Some(Arc::clone(&stopped.member));
+    match role {
+        Role::Manual(_) => early::check_hashes(config, &stopped.member, &listeners)?,
+        // `ports::waiting` answers the hash requests of other members.
+        Role::AutoJoin(_) => early::check_hashes(config, &stopped.member, &[])?,
+        Role::Replica(_) => {}
+    }
     // Dropping `threads` joins the threads. Declare it first, so that on an error it is dropped
     // after every value that keeps a thread running.
     let threads = Threads(Arc::clone(&stopped.member.lifecycle));
@@ -130,11 +130,8 @@ pub fn serve(
     let (tracer, trace_export) = export::start(&config.tracing, &stopped.member)?.unzip();
     #[cfg(not(feature = "tracing"))]
     let tracer = None;
-    let shared = Arc::new(Shared::new(config, &stopped.member, join, tracer)?);
+    let shared = Arc::new(Shared::new(config, &stopped.member, role, tracer)?);
     let member = &shared.member;
-    let acceptors = listeners.iter().filter_map(|listener| listener.port.tls.clone());
-    let _ = shared.vitals.acceptors.set(acceptors.collect());
-    bind::set_acceptors(&shared.source.peer_trust, &listeners);
     gauges::add_authorities(&member.metrics, &listeners, &member.peers.dialer);
     let client_threads = match deployment {
         Deployment::Temporary if config.threads == 0 => 1,
@@ -303,8 +300,7 @@ impl Supervisor {
     /// Waits until `ports::waiting` has stopped accepting. It would refuse a client that connects right after "ready".
     fn wait_for_ports(&self) {
         const POLL_INTERVAL: Duration = Duration::from_millis(1);
-        let Some(join) = &self.shared.join else { return };
-        while join.has_stand_in() {
+        while self.shared.role.process().has_stand_in() {
             if self.shared.member.lifecycle.wait(POLL_INTERVAL, Progress::is_ending).is_ending() {
                 return;
             }

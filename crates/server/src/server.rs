@@ -5,37 +5,13 @@ use std::time::Duration;
 use std::{error, fmt, panic, thread};
 
 use etch_client::Client;
-use etch_config::{Config, Mode};
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
 use etch_member::start::{StartError as Cause, StartFailure};
 use etch_os::logging::{Callback, Level, Logger};
 
 use crate::features::check_features;
-use crate::process::{auto_join, host, replica};
-use crate::run::{self, Deployment, OnEvent, Threads};
-
-/// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a quorum, and must not
-/// be called from within a runtime.
-pub fn start(
-    config: &Config,
-    log: &Logger,
-    deployment: Deployment,
-    on_event: OnEvent,
-) -> Result<(Threads, Vec<String>), Cause> {
-    crate::ports::accept::check_threads(config.threads)?;
-    // If a filter forbids this call, a move from etcd must stop at the first member, with its data unchanged.
-    etch_disk::fs::probe_page_cache();
-    if config.mode().is_member() {
-        replica::check_unused(config.data_dir.as_ref())?;
-    }
-    match config.mode() {
-        Mode::Manual => run::start(config, log, deployment, on_event),
-        Mode::AutoJoin | Mode::Observer => {
-            host::start::<auto_join::Process>(config, log, deployment, on_event)
-        }
-        Mode::Replica => host::start::<replica::Replica>(config, log, deployment, on_event),
-    }
-}
+use crate::process::start::start;
+use crate::run::{Deployment, Threads};
 
 /// An embedded etch member, which runs on its own threads.
 ///

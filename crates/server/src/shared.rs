@@ -1,12 +1,11 @@
 //! The state that all network threads share for their clients' calls.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use etch_api::wire::HeaderTemplate;
-use etch_cluster::Status;
 use etch_cluster::health::Vitals;
 use etch_config::{Config, tls};
 use etch_member::Member;
@@ -19,8 +18,8 @@ use tokio::sync::Notify;
 use crate::auth::Authenticator;
 use crate::health::Health;
 use crate::memory::Memory;
-use crate::process::join_state::{JoinState, bare_status, random};
 use crate::process::replica_state::ReplicaFeedState;
+use crate::process::role::Role;
 use crate::slow_requests::RecentSlowRequests;
 use crate::traces::Tracer;
 use crate::usage::UsageTracker;
@@ -89,10 +88,8 @@ pub struct MonitorResults {
 pub struct Shared {
     /// The member.
     pub member: Arc<Member>,
-    /// The state of the process, with `--auto-join`, `--observer` or `--replica-of`.
-    pub join: Option<Arc<JoinState>>,
-    /// The constant fields of `/etch/status`, used if `join` is `None`.
-    pub status: Status,
+    /// The role of the process, with its state.
+    pub role: Role,
     /// The part of a response header that never changes.
     pub header: HeaderTemplate,
     /// Authenticates callers.
@@ -139,7 +136,7 @@ impl Shared {
     pub fn new(
         config: &Config,
         member: &Arc<Member>,
-        join: Option<Arc<JoinState>>,
+        role: Role,
         tracer: Option<Tracer>,
     ) -> anyhow::Result<Self> {
         let log = &member.log;
@@ -149,8 +146,7 @@ impl Shared {
         let copying = pool("snapshot-copy");
         Ok(Self {
             member: Arc::clone(member),
-            join,
-            status: Status { instance: random(), ..bare_status(config) },
+            role,
             header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
             guard: Authenticator::new(config, log, threads)?,
             needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
@@ -182,12 +178,18 @@ impl Shared {
     /// The figures of the member for its status.
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
-        self.vitals.read(&self.member, &self.memory, self.quota(), read_ms)
+        self.vitals.read(
+            &self.member,
+            &self.role.process().tls,
+            &self.memory,
+            self.quota(),
+            read_ms,
+        )
     }
 
     /// The quota to report. A replica enforces none, and shows that of its source.
     pub fn quota(&self) -> i64 {
-        let of_source = self.join.as_ref().map(|join| join.source_quota.load(Ordering::Relaxed));
+        let of_source = self.role.replica().map(|replica| replica.current().source_quota);
         of_source.filter(|quota| *quota != 0).unwrap_or(self.limits.quota)
     }
 

@@ -14,7 +14,7 @@ use etch_member::stage::Stage;
 use etch_rpc::stop::{Clients, REMOVED_CLOSE_TIME};
 use tokio::time::sleep;
 
-use crate::process::join_state::MemberPorts;
+use crate::process::state::MemberPorts;
 use crate::shared::Shared;
 
 /// How often a draining member asks whether another member can take its clients.
@@ -48,11 +48,9 @@ pub fn end_clients(shared: &Shared, end: Option<End>) {
             _ = shared.removal_calls.write(), if is_removed => {}
         }
     });
-    if let Some(join) = &shared.join {
-        // Hand the client ports back to `ports::waiting`. They stay bound, so new connections
-        // would otherwise hang in the backlog.
-        join.member_ports.send_modify(|ports| *ports = MemberPorts::Early.min(*ports));
-    }
+    // Hand the client ports back to `ports::waiting`. If they stay bound, new connections would
+    // otherwise hang in the backlog.
+    shared.role.process().member_ports.send_modify(|ports| *ports = MemberPorts::Early.min(*ports));
     match is_removed {
         true => block_on(shared, clients.close_within(REMOVED_CLOSE_TIME)),
         false => block_on(shared, clients.close()),

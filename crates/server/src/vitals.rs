@@ -1,15 +1,15 @@
 //! Collects the figures of a running member for its status.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use etch_cluster::health::{Archive, Certificate, Vitals};
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::Op;
-use etch_tls::Acceptor;
 
 use crate::memory::Memory;
+use crate::process::tls::TlsFiles;
 
 /// How often a member confirms with a linearizable read that it has caught up.
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -17,26 +17,30 @@ pub const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The inputs of the vitals from components that are set up after the member.
 pub struct VitalsInputs {
     started_ms: u64,
-    /// The TLS acceptors of the ports.
-    pub acceptors: OnceLock<Vec<Arc<Acceptor>>>,
     /// Computes the figures of the archive from `now_ms` and `read_ms`.
     pub archive: OnceLock<Box<dyn Fn(u64, u64) -> Archive + Send + Sync>>,
 }
 
 impl Default for VitalsInputs {
     fn default() -> Self {
-        Self { started_ms: unix_ms(), acceptors: OnceLock::new(), archive: OnceLock::new() }
+        Self { started_ms: unix_ms(), archive: OnceLock::new() }
     }
 }
 
 impl VitalsInputs {
     /// Collects the member's current vitals. `read_ms` is the time of the last linearizable read.
-    pub fn read(&self, member: &Member, memory: &Memory, quota: i64, read_ms: u64) -> Vitals {
+    pub fn read(
+        &self,
+        member: &Member,
+        tls: &TlsFiles,
+        memory: &Memory,
+        quota: i64,
+        read_ms: u64,
+    ) -> Vitals {
         let now_ms = member.clock.now_ms();
         let ops = [Op::Range, Op::ReadonlyTxn, Op::Put, Op::DeleteRange, Op::Txn];
         let requests = ops.iter().flat_map(|op| member.metrics.ops.requests(*op));
-        let acceptors = || self.acceptors.get().into_iter().flatten();
-        let expiries = acceptors().flat_map(|tls| tls.expiries());
+        let expiries = tls.acceptors().flat_map(|tls| tls.expiries());
         let certificate =
             expiries.min_by_key(|expiry| expiry.not_after).map(|expiry| Certificate {
                 expires: u64::try_from(expiry.not_after).unwrap_or(0) * 1000,
@@ -51,7 +55,7 @@ impl VitalsInputs {
             quota: u64::try_from(quota).ok(),
             memory: memory.used(),
             memory_limit: Some(memory.limit()).filter(|limit| *limit > 0),
-            lost_trust: acceptors().find_map(|tls| tls.lost_trust()),
+            lost_trust: tls.acceptors().find_map(|tls| tls.lost_trust()),
             certificate,
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
             disk_hangs: member.view.disk_hangs(),

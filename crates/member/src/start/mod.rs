@@ -22,7 +22,7 @@ use crate::cluster::founders;
 use crate::cluster::outsider::{self, SoleFounder};
 pub use crate::join::ListCheck;
 use crate::join::{self, Origin, Removal};
-use crate::peers::{self, MemberDialer};
+use crate::peers::MemberDialer;
 pub use crate::start_error::{StartError, StartFailure};
 use crate::{damage, defrag, lease_times, report};
 
@@ -48,6 +48,7 @@ impl<'a> Startup<'a> {
     pub fn new(
         config: &'a Config,
         memory: MemoryShares,
+        dialer: Arc<MemberDialer>,
         log: &'a Logger,
     ) -> Result<Self, StartError> {
         let disk = disk(config);
@@ -79,7 +80,6 @@ impl<'a> Startup<'a> {
             recovery.force_new_cluster = false;
             report::force_ignored(log);
         }
-        let dialer = peers::dialer(config, log)?;
         let has_blank_log = blank_log.is_some();
         let (remotes, removed_peers) = (Vec::new(), Vec::new());
         Ok(Self {

@@ -20,7 +20,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::Context;
 use crate::memory;
-use crate::process::join_state::random;
+use crate::process::state::random;
 use crate::vitals::READ_INTERVAL;
 
 /// The least time between two log lines for failures of one operation.

@@ -124,7 +124,7 @@ fn session(net: &NetThreadState, claim: &Claim) -> Session {
         api_version: ETCD_VERSION,
         member: row.unwrap_or_default(),
         has_users: member.auth.is_enabled(),
-        joins_itself: net.shared.join.is_some(),
+        joins_itself: net.shared.role.credentials().is_some(),
         is_admin: user.is_some() && net.frontend().require_admin(claim).is_ok(),
         user,
         has_leader: member.view.leader() != 0,
@@ -160,13 +160,12 @@ struct Cluster {
 async fn cluster(console: &Console, net: &NetThreadState, claim: &Claim) -> Cluster {
     let Round { lines: members, replicas, mut judgment } = console.cluster.round(&net.shared).await;
     console.events.note_members(&members);
-    if let Some(join) = &net.shared.join
-        && !net.member.mode.is_member()
+    if let Some(replica) = net.shared.role.replica()
         && net.member.view.leader() == 0
     {
         let text = format!(
             "This replica does not follow the cluster, and its data may be old ({})",
-            join.describe()
+            replica.process.describe()
         );
         judgment.findings.push(Finding {
             level: Level::Problem,

@@ -138,12 +138,7 @@ impl View {
     fn of(shared: &Shared) -> Self {
         let member = &*shared.member;
         let rows: Vec<_> = member.members().iter().cloned().collect();
-        let list = shared
-            .join
-            .as_ref()
-            .filter(|_| rows.iter().any(|row| row.name.is_empty()))
-            .map(|join| join.list())
-            .unwrap_or_default();
+        let list = shared.role.list();
         let members = rows.iter().map(|row| {
             let listed = list
                 .entries()

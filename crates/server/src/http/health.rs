@@ -9,6 +9,7 @@ use http::{Method, Response, StatusCode};
 
 use super::pages::{Alarm, CheckError, Member, Site, guessed_text};
 use super::{error, query, text, wrong_method};
+use crate::process::role::Role;
 
 const GOOD: &str = r#"{"health":"true","reason":""}"#;
 
@@ -67,7 +68,7 @@ impl<M: Member> Site<M> {
             };
             let exists = |check: &Check| match check {
                 Check::AutoJoin | Check::Replica => {
-                    self.join.as_ref().is_some_and(|join| join.check_name() == check.name())
+                    self.role.as_ref().and_then(Role::check_name) == Some(check.name())
                 }
                 // A running member lists the same checks as etcd.
                 Check::Stopping => self.member.serving() == Serving::Stopping,
@@ -245,17 +246,16 @@ impl<M: Member> Site<M> {
             // Fail immediately on a replica without a leader, so that a load balancer need not wait
             // for the read timeout.
             Check::LinearizableRead
-                if self.member.leader() == 0
-                    && self.join.as_ref().is_some_and(|join| !join.config.mode().is_member()) =>
+                if self.member.leader() == 0 && matches!(self.role, Some(Role::Replica(_))) =>
             {
                 Err(CheckError::NoReadIndex(etch_api::Error::NoLeader))
             }
-            Check::AutoJoin | Check::Replica => match &self.join {
-                Some(join) if !join.report.borrow().is_ready => {
-                    Err(CheckError::NotReady(join.describe()))
+            Check::AutoJoin | Check::Replica => match self.role.as_ref().map(Role::process) {
+                Some(process) if !process.report.borrow().is_ready => {
+                    Err(CheckError::NotReady(process.describe()))
                 }
                 // The metrics port opens before the member has taken over the client ports.
-                Some(join) if join.has_stand_in() => {
+                Some(process) if process.has_stand_in() => {
                     Err(CheckError::NotReady("the client ports are not open".into()))
                 }
                 _ => Ok(()),

@@ -24,7 +24,7 @@ use serde::Serialize;
 
 use super::query;
 use crate::memory::Memory;
-use crate::process::join_state::JoinState;
+use crate::process::role::Role;
 
 /// The reason why a health check has failed. The message is part of the response.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -237,9 +237,8 @@ pub struct Site<M> {
     pub(super) settings: Settings,
     #[cfg_attr(not(feature = "pprof"), expect(dead_code, reason = "only profiles reserve memory"))]
     memory: Arc<Memory>,
-    /// The process state behind the `auto_join` or `replica` readiness check. Neither check exists
-    /// if this is `None`.
-    pub join: Option<Arc<JoinState>>,
+    /// The role behind the `auto_join` or `replica` readiness check.
+    pub role: Option<Role>,
 }
 
 /// How long `/members` waits for a linearizable read. Founding members wait a second for the response.
@@ -267,7 +266,7 @@ impl<M: Member> Site<M> {
         log: Logger,
         settings: Settings,
     ) -> Site<M> {
-        Site { member, metrics, log, settings, memory, join: None }
+        Site { member, metrics, log, settings, memory, role: None }
     }
 
     /// Answers a request on a port with these pages.

@@ -45,7 +45,7 @@ pub async fn look_up<T: Send + 'static>(
     join: &JoinState,
     query: impl FnOnce(&Archive) -> Result<T, Error> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let flags = join.config.archive.store.clone();
+    let flags = join.process.config.archive.store.clone();
     let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
     let read = async {

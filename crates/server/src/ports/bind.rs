@@ -14,17 +14,19 @@ use etch_tls::Acceptor;
 
 use super::accept::Listener;
 use super::port::{Port, PortKind};
-use super::secure::TlsAcceptors;
-use crate::process::replica_state::PeerTrust;
+use crate::process::tls::TlsFiles;
 
 /// Binds every port before anything changes on disk, so that an address in use fails the start at once.
-pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartError> {
+pub fn bind(
+    config: &Config,
+    secure: &TlsFiles,
+    log: &Logger,
+) -> Result<Vec<Arc<Listener>>, StartError> {
     let reuse_port = config.socket_reuse_port;
     let reuse_address = config.socket_reuse_address;
     if reuse_port || reuse_address {
         log_info!(log, "configuring socket options", "reuse-address" => reuse_address, "reuse-port" => reuse_port);
     }
-    let secure = TlsAcceptors::new(config, log)?;
     let mut ports = Vec::new();
     warn_of_plain("peer-url", &config.listen_peer_urls, &config.peer_tls, log);
     for url in &config.listen_peer_urls {
@@ -37,7 +39,7 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartEr
         }
         add(&mut ports, url, PortKind::Peer, &secure.peer)?;
     }
-    clients(config, &secure, &mut ports, log)?;
+    clients(config, secure, &mut ports, log)?;
     warn_of_plain("console-url", &config.listen_console_urls, &config.client_tls, log);
     for (what, urls, kind) in [
         ("metrics", &config.listen_metrics_urls, PortKind::Metrics),
@@ -59,7 +61,7 @@ pub fn bind(config: &Config, log: &Logger) -> Result<Vec<Arc<Listener>>, StartEr
 
 fn clients(
     config: &Config,
-    secure: &TlsAcceptors,
+    secure: &TlsFiles,
     ports: &mut Vec<Binding>,
     log: &Logger,
 ) -> anyhow::Result<()> {
@@ -205,19 +207,6 @@ pub fn with_bound_ports(config: &Config, listeners: &[Arc<Listener>]) -> Config 
         }
     }
     config
-}
-
-/// Gives `trust` the TLS acceptors of the peer ports and of the client ports, if both use TLS.
-pub fn set_acceptors(trust: &PeerTrust, listeners: &[Arc<Listener>]) {
-    let tls_of = |is_peer: bool| {
-        let ports = listeners.iter().map(|listener| &listener.port);
-        ports
-            .filter(|port| (port.kind == PortKind::Peer) == is_peer)
-            .find_map(|port| port.tls.clone())
-    };
-    if let Some(both) = tls_of(true).zip(tls_of(false)) {
-        let _ = trust.acceptors.set(both);
-    }
 }
 
 /// Logs that all ports are open. Clients may still have to wait for a quorum.

@@ -6,7 +6,6 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
@@ -29,7 +28,7 @@ use tokio::time::timeout;
 use super::operator::PASSWORD_PAUSE;
 use crate::calls::NetThreadState;
 use crate::http::{error, whole};
-use crate::process::join_state::JoinState;
+use crate::process::role::Role;
 use crate::services::auth::check_password;
 use crate::shared::Shared;
 
@@ -45,27 +44,23 @@ const FEED_IS_OFF: &str = "it feeds no replicas (--replica-feed=off)";
 
 /// Answers a replica's `GET` probe, which asks whether this process can currently serve as its
 /// source.
-pub(super) fn page(
-    join: Option<&JoinState>,
-    shared: Option<&Shared>,
-    headers: &HeaderMap,
-) -> Response<Bytes> {
-    if let Some(join) = join {
+pub(super) fn page(role: &Role, shared: Option<&Shared>, headers: &HeaderMap) -> Response<Bytes> {
+    if let Role::AutoJoin(join) = role {
         join.current().searching_replicas.note(headers);
     }
     let member = shared.map(|shared| &shared.member);
     let obstacle = shared.map_or_else(|| Some("it has no data to give".into()), obstacle);
-    let has_withdrawn = join.is_some_and(|join| join.current().has_withdrawn);
+    let replica = role.replica();
+    let has_withdrawn = replica.is_some_and(|replica| replica.current().has_withdrawn);
     let status = if has_withdrawn { StatusCode::CONFLICT } else { StatusCode::SERVICE_UNAVAILABLE };
     let refusal = |why: String| error(status, &why);
     let mut response = obstacle.map(refusal).unwrap_or_default();
-    let is_waiting = join.is_some_and(|join| !join.config.mode().is_member())
-        && member.is_none_or(|member| member.view.leader() == 0);
+    let is_waiting = replica.is_some() && member.is_none_or(|member| member.view.leader() == 0);
     let cluster = if is_waiting { Some(0) } else { member.map(|member| member.identity.cluster) };
     if let Some(cluster) = cluster {
         response.headers_mut().insert(CLUSTER, cluster.into());
     }
-    let ids = join.map(|join| join.current().upstream.clone()).unwrap_or_default();
+    let ids = replica.map(|replica| replica.current().upstream.clone()).unwrap_or_default();
     if let Ok(ids) = HeaderValue::from_str(&serde_json::json!(ids).to_string()) {
         response.headers_mut().insert(UPSTREAM, ids);
     }
@@ -134,7 +129,9 @@ impl ReplicaAuthorization {
         let source = &net.shared.source;
         let address = peer.remote.map(|remote| remote.ip());
         match peer.common_name {
-            Some(_) if source.peer_trust.trusts_all_peers => return Ok(Self::Certificate),
+            Some(_) if net.shared.role.process().tls.trusts_all_peers => {
+                return Ok(Self::Certificate);
+            }
             // The certificate may be a user's, so the replica also needs the password.
             Some(_) => {}
             None if net.shared.needs_certificates => {
@@ -190,7 +187,7 @@ impl ReplicaAuthorization {
 /// Compares a replica's password with this process's `--auto-join-password-file`, which has root's
 /// password while authentication is off. Returns `None` if this process has no password.
 async fn is_in_password_file(shared: &Shared, given: Option<String>) -> Option<bool> {
-    let known = shared.join.as_ref()?.credentials.password().await.ok()??;
+    let known = shared.role.credentials()?.password().await.ok()??;
     let _turn = shared.source.password_check.lock().await;
     let given = given.unwrap_or_default();
     let matches = verify_slices_are_equal(known.as_bytes(), given.as_bytes()).is_ok();
@@ -331,10 +328,7 @@ async fn receive(
 /// The settings that a replica passes on from its own source: the quota, and whether clients need certificates.
 fn inherited(net: &NetThreadState) -> (i64, bool) {
     let shared = &net.shared;
-    let of_source = shared
-        .join
-        .as_ref()
-        .is_some_and(|join| join.source_needs_certificates.load(Ordering::Relaxed));
+    let of_source = shared.role.replica().is_some_and(|us| us.current().source_needs_certificates);
     (shared.quota(), of_source || shared.source.welcome.needs_certificates)
 }
 

@@ -15,7 +15,6 @@ mod peer_http;
 pub mod port;
 mod probes;
 pub mod router;
-mod secure;
 mod stream;
 pub mod thread;
 pub mod waiting;

@@ -24,10 +24,11 @@ use http_body_util::BodyExt as _;
 use super::peer_http::{read_body, wrong_method};
 use crate::calls::NetThreadState;
 use crate::http::{error, not_found, page};
-use crate::judgment;
-use crate::process::join_state::{Init, InitialData, JoinState, NEEDS_PASSWORD, Request, Upload};
-use crate::process::replica_state::PeerTrust;
+use crate::process::commands::{Init, InitialData, NEEDS_PASSWORD, Request, Upload};
+use crate::process::join_state::JoinState;
+use crate::process::role::Role;
 use crate::services::auth::check_password;
+use crate::status::status;
 
 /// How long an upload may pause.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,34 +41,16 @@ const MAY_BE_A_USER: &str = "users may have certificates of the same CA as peers
 /// The HTTP status and the error for a refused operator command.
 type Refusal = (StatusCode, CommandError);
 
-/// The state of the process that received an operator request.
-#[derive(Clone, Copy)]
-pub(super) enum Process<'a> {
-    /// The process has a running member.
-    Running(&'a Rc<NetThreadState>),
-    /// The process has no running member.
-    Waiting(&'a JoinState, &'a PeerTrust),
-}
-
-impl Process<'_> {
-    /// Whether the peer port could accept a user's certificate.
-    fn may_admit_users(self) -> bool {
-        let trust = match self {
-            Self::Running(net) => &net.shared.source.peer_trust,
-            Self::Waiting(_, trust) => trust,
-        };
-        trust.may_admit_users()
-    }
-}
-
 /// Whether [`respond`] answers this path.
 pub(super) fn has_page(path: &str) -> bool {
     matches!(path, STATUS_PATH | ARCHIVE_PATH | INIT_PATH | RECOVER_PATH)
 }
 
-/// Answers a request for one of the `etchctl cluster` endpoints.
+/// Answers a request for one of the `etchctl cluster` endpoints. `net` is `None` while no member
+/// serves the peer ports.
 pub(super) async fn respond(
-    process: Process<'_>,
+    role: &Role,
+    net: Option<&Rc<NetThreadState>>,
     peer: &Peer,
     head: &Parts,
     body: PlainBody,
@@ -78,45 +61,36 @@ pub(super) async fn respond(
     if head.method != method {
         return wrong_method(path, &method);
     }
-    let join = match process {
-        Process::Running(net) if path == STATUS_PATH => {
-            return json(&judgment::status(&net.shared));
-        }
-        Process::Running(net) => match &net.shared.join {
-            Some(join) => join,
-            None => return not_found(),
-        },
-        Process::Waiting(join, _) => join,
-    };
+    if path == STATUS_PATH {
+        return json(&status(role, net.map(|net| &*net.shared)));
+    }
+    let Role::AutoJoin(join) = role else { return not_found() };
     let conflict = |why: CommandError| Err((StatusCode::CONFLICT, why));
-    let result = match (path, process) {
-        (STATUS_PATH, _) => return json(&join.status()),
+    let result = match (path, net) {
         #[cfg(feature = "archive")]
         (ARCHIVE_PATH, _) => return archive_page(join, head).await,
         #[cfg(not(feature = "archive"))]
         (ARCHIVE_PATH, _) => return not_found(),
-        _ if join.config.mode() != Mode::AutoJoin => return not_found(),
-        (INIT_PATH, Process::Waiting(..)) => init(process, join, head, body).await,
-        (INIT_PATH, Process::Running(net)) => conflict(CommandError::temporary(format!(
+        _ if join.process.config.mode() != Mode::AutoJoin => return not_found(),
+        (INIT_PATH, None) => init(join, head, body).await,
+        (INIT_PATH, Some(net)) => conflict(CommandError::temporary(format!(
             "cluster {:x} exists already",
             net.member.identity.cluster
         ))),
-        (_, Process::Running(_)) => recover(process, join, peer, body).await,
-        _ if join.report.borrow().state == State::Removed => {
-            recover(process, join, peer, body).await
+        (_, Some(_)) => recover(join, net, peer, body).await,
+        _ if join.process.report.borrow().state == State::Removed => {
+            recover(join, net, peer, body).await
         }
-        (_, Process::Waiting(..)) => {
-            conflict(format!("no member runs here ({})", join.describe()).into())
-        }
+        (_, None) => conflict(format!("no member runs here ({})", join.process.describe()).into()),
     };
     let remote = peer.remote.map(|address| address.to_string()).unwrap_or_default();
     match result {
         Ok(()) => {
-            log_info!(join.log, "accepted a cluster command", "path" => path, "remote" => remote);
+            log_info!(join.process.log, "accepted a cluster command", "path" => path, "remote" => remote);
             Response::default()
         }
         Err((status, CommandError { why, is_temporary })) => {
-            log_warn!(join.log, "refused a cluster command", "path" => path, "remote" => remote, "error" => why);
+            log_warn!(join.process.log, "refused a cluster command", "path" => path, "remote" => remote, "error" => why);
             let mut response = error(status, &why);
             if is_temporary {
                 response.headers_mut().insert(http::header::RETRY_AFTER, 1.into());
@@ -133,18 +107,13 @@ fn json(status: &impl serde::Serialize) -> Response<Bytes> {
 #[cfg(feature = "archive")]
 async fn archive_page(join: &JoinState, head: &Parts) -> Response<Bytes> {
     match head.uri.query().and_then(|query| query.strip_prefix("cluster=")?.parse().ok()) {
-        _ if !join.config.archive.is_on() => not_found(),
+        _ if !join.process.config.archive.is_on() => not_found(),
         Some(cluster) => json(&super::archive_end::read(join, cluster).await),
         None => error(StatusCode::BAD_REQUEST, "the query must be cluster=ID"),
     }
 }
 
-async fn init(
-    process: Process<'_>,
-    join: &JoinState,
-    head: &Parts,
-    mut body: PlainBody,
-) -> Result<(), Refusal> {
+async fn init(join: &JoinState, head: &Parts, mut body: PlainBody) -> Result<(), Refusal> {
     let bad = |why: String| (StatusCode::BAD_REQUEST, CommandError::from(why));
     let query = InitQuery::parse(head.uri.query().unwrap_or_default())
         .map_err(|why| bad(why.to_string()))?;
@@ -163,18 +132,18 @@ async fn init(
         .map(|text| etch_archive::Moment::parse(&text, etch_member::clock::unix_ms()))
         .transpose()
         .map_err(|why| bad(why.to_string()))?;
-    if moment.is_some() && !join.config.archive.has_url() {
+    if moment.is_some() && !join.process.config.archive.has_url() {
         return Err(bad("--from-archive needs --archive-url on the members".into()));
     }
     let upload = Upload(Arc::clone(&join.upload_path).lock_owned().await);
-    let state = join.report.borrow().state;
+    let state = join.process.report.borrow().state;
     if state != State::Empty {
-        let why = format!("this member is not empty and waiting ({})", join.describe());
+        let why = format!("this member is not empty and waiting ({})", join.process.describe());
         let is_temporary = matches!(state, State::Starting | State::Joining);
         return Err((StatusCode::CONFLICT, CommandError { why, is_temporary }));
     }
     // The lock of the upload lets only one request at a time try a password.
-    if process.may_admit_users()
+    if join.process.tls.may_admit_users()
         && let Err(refusal) = check_init_password(join, head).await
     {
         drop(upload);
@@ -256,8 +225,8 @@ fn create(Upload(path): &Upload) -> io::Result<File> {
 }
 
 async fn recover(
-    process: Process<'_>,
     join: &JoinState,
+    net: Option<&Rc<NetThreadState>>,
     peer: &Peer,
     body: PlainBody,
 ) -> Result<(), Refusal> {
@@ -270,12 +239,10 @@ async fn recover(
         let why = if has_certificate { format!("{why} ({MAY_BE_A_USER})") } else { why };
         (StatusCode::UNAUTHORIZED, CommandError::from(why))
     };
-    match process {
-        _ if has_certificate && !process.may_admit_users() => {}
-        Process::Waiting(..) => {
-            join.ask(Request::CheckRoot(password)).await.map_err(|error| denied(error.why))?
-        }
-        Process::Running(net) if net.member.auth.is_enabled() => {
+    match net {
+        _ if has_certificate && !join.process.tls.may_admit_users() => {}
+        None => join.ask(Request::CheckRoot(password)).await.map_err(|error| denied(error.why))?,
+        Some(net) if net.member.auth.is_enabled() => {
             let password = password.ok_or_else(|| denied(NEEDS_PASSWORD.into()))?;
             let login = AuthenticateRequest { name: "root".into(), password };
             let checked =
@@ -283,7 +250,7 @@ async fn recover(
             checked.map_err(|status| denied(status.message.into_owned()))?;
         }
         // Without authentication, every client has the permissions of root.
-        Process::Running(_) => {}
+        Some(_) => {}
     }
     join.ask(Request::Recover(code)).await.map_err(|why| (StatusCode::CONFLICT, why))
 }

@@ -24,7 +24,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use prost::Message as _;
 
 use super::feed;
-use super::operator::{self, Process};
+use super::operator;
 use super::peer_http::{read_body, wrong_method};
 use crate::calls::cold::run_blocking;
 use crate::calls::{NetThreadState, claim};
@@ -42,11 +42,7 @@ pub async fn respond(
     match head.uri.path() {
         frames::PATH if head.method == Method::POST => return Ok(feed::open(net, peer, body)),
         frames::PATH => {
-            return Ok(whole(feed::page(
-                net.shared.join.as_deref(),
-                Some(&net.shared),
-                &head.headers,
-            )));
+            return Ok(whole(feed::page(&net.shared.role, Some(&net.shared), &head.headers)));
         }
         path if !net.member.mode.is_member() && (path.starts_with("/raft") || path == HASH) => {
             return Ok(whole(error(StatusCode::SERVICE_UNAVAILABLE, "a replica is no member")));
@@ -63,7 +59,7 @@ pub async fn respond(
         return Ok(whole(error(StatusCode::NOT_FOUND, "error sender not found")));
     }
     if operator::has_page(head.uri.path()) {
-        return Ok(whole(operator::respond(Process::Running(net), peer, &head, body).await));
+        return Ok(whole(operator::respond(&net.shared.role, Some(net), peer, &head, body).await));
     }
     let (head, body) = match net.member.peers.transport.serve(head, body).await {
         Ok(response) => return Ok(response),

@@ -59,7 +59,7 @@ impl HttpApis {
         });
         let memory = Arc::clone(&shared.memory);
         let mut site = Site::new(Arc::clone(member), metrics, memory, log, Settings::new(config));
-        site.join = shared.join.clone();
+        site.role = Some(shared.role.clone());
         Self { site, console, json, clients_have_json, failover: Arc::default() }
     }
 }

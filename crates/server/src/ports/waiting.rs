@@ -1,5 +1,5 @@
-//! Serves the ports of a process with `--auto-join` or `--observer` while its member does not:
-//! probes, metrics, and the reason why it waits.
+//! Serves the ports of a process with `--auto-join`, `--observer` or `--replica-of` while its member
+//! does not: probes, metrics, and the reason why it waits.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,18 +25,17 @@ use tokio::task::JoinSet;
 use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot};
 use super::connection::{Established, Opener, either};
 use super::failover::{Dismissal, Failover};
-use super::operator::{self, Process};
-use super::peer;
 use super::peer_http::read_body;
 use super::port::PortKind;
+use super::{operator, peer};
 use crate::console;
 use crate::http::{Pages, Settings, error, finish, metrics_page, page, text, unhealthy, whole};
-use crate::process::join_state::{JoinState, MemberPorts};
-use crate::process::replica_state::PeerTrust;
+use crate::process::role::Role;
+use crate::process::state::MemberPorts;
 
 /// The state shared by the connections that are accepted while no member serves their port.
 struct Waiting {
-    join: Arc<JoinState>,
+    role: Role,
     /// The metrics while there is no member. Most are 0, so that alerts such as the one for a missing leader fire.
     metrics: Metrics,
     settings: Settings,
@@ -44,29 +43,26 @@ struct Waiting {
     failover: Arc<Failover>,
     limits: Rc<Limits>,
     stats: Stats,
-    peer_trust: PeerTrust,
 }
 
 /// Serves each port whenever the member does not, until the future is dropped. It needs a local runtime.
-pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: Limits) {
-    let metrics = Metrics::new(&join.config);
-    join.add_source(&metrics);
-    let report = join.report.subscribe();
+pub async fn serve(role: Role, listeners: Vec<Arc<Listener>>, limits: Limits) {
+    let process = role.process();
+    let metrics = Metrics::new(&process.config);
+    role.add_metrics(&metrics);
+    let report = process.report.subscribe();
     metrics.add_source(move |metrics| {
         metrics
             .integrity
             .damaged
             .set((report.borrow().state == etch_cluster::State::Damaged).into());
     });
-    let settings = Settings::new(&join.config);
-    let opener = Opener::new(&join.log);
+    let settings = Settings::new(&process.config);
+    let opener = Opener::new(&process.log);
     let limits = Rc::new(limits);
     let stats = Stats::default();
     let failover = Arc::default();
-    let peer_trust = PeerTrust::new(&join.config);
-    super::bind::set_acceptors(&peer_trust, &listeners);
-    let waiting =
-        Rc::new(Waiting { join, metrics, settings, opener, failover, limits, stats, peer_trust });
+    let waiting = Rc::new(Waiting { role, metrics, settings, opener, failover, limits, stats });
     let (early, clients) = listeners.into_iter().partition(|l| l.port.kind.opens_early());
     tokio::join!(
         stand_in(&waiting, early, MemberPorts::Early),
@@ -78,7 +74,8 @@ pub async fn serve(join: Arc<JoinState>, listeners: Vec<Arc<Listener>>, limits: 
 /// each connection is closed after its current requests, so that the clients reconnect to the
 /// member.
 async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: MemberPorts) {
-    let mut member_ports = waiting.join.member_ports.subscribe();
+    let process = waiting.role.process();
+    let mut member_ports = process.member_ports.subscribe();
     let mut connections = JoinSet::new();
     while member_ports.wait_for(|served| *served < ports).await.is_ok() {
         let (sender, mut accepted) = mpsc::unbounded_channel();
@@ -88,7 +85,7 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
         let watchdog = crate::watchdog::Watchdog::default();
         let threads =
             Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle, watchdog });
-        let log = waiting.join.log.clone();
+        let log = process.log.clone();
         let accepting = accept::serve(listeners.clone(), threads, log, Arc::clone(&clients));
         let serving = async {
             while let Some(accepted) = accepted.recv().await {
@@ -100,9 +97,9 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
             let _ = member_ports.wait_for(|served| *served >= ports).await;
             clients.close_ports();
         };
-        waiting.join.stand_ins.fetch_add(1, Ordering::Relaxed);
+        process.stand_ins.fetch_add(1, Ordering::Relaxed);
         tokio::join!(accepting, serving, until_taken);
-        waiting.join.stand_ins.fetch_sub(1, Ordering::Release);
+        process.stand_ins.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -149,15 +146,15 @@ struct Refuser {
 
 impl Refuser {
     fn why(&self) -> String {
-        format!("the member is not serving ({})", self.waiting.join.describe())
+        format!("the member is not serving ({})", self.waiting.role.process().describe())
     }
 
     async fn respond(&self, peer: &Peer, head: Parts, body: PlainBody) -> Response<PlainBody> {
-        let Waiting { settings, join, .. } = &*self.waiting;
+        let Waiting { settings, role, .. } = &*self.waiting;
         let response = match self.kind.pages() {
             Pages::Peer => self.peer_page(peer, &head, body).await,
             Pages::Client if !self.is_tls => {
-                settings.refuse_host(&head, &join.log).or_else(|| self.client_page(&head))
+                settings.refuse_host(&head, &role.process().log).or_else(|| self.client_page(&head))
             }
             Pages::Client => self.client_page(&head),
             Pages::Metrics => self.probe_page(&head),
@@ -175,25 +172,26 @@ impl Refuser {
         head: &Parts,
         body: PlainBody,
     ) -> Option<Response<Bytes>> {
-        let join = &self.waiting.join;
+        let role = &self.waiting.role;
         let path = head.uri.path();
         if operator::has_page(path) {
-            join.current().probers.note(&head.headers);
-            let process = Process::Waiting(join, &self.waiting.peer_trust);
-            return Some(operator::respond(process, peer, head, body).await);
+            if let Role::AutoJoin(join) = role {
+                join.current().probers.note(&head.headers);
+            }
+            return Some(operator::respond(role, None, peer, head, body).await);
         }
         if path == frames::PATH {
-            return Some(super::feed::page(Some(join), None, &head.headers));
+            return Some(super::feed::page(role, None, &head.headers));
         }
         if path == HASH {
             // Members that start together wait for each other's hashes.
-            let member = join.current().member.clone();
+            let member = role.process().member();
             let member = member.filter(|member| !member.lifecycle.progress().is_ending())?;
             return Some(peer::hash(&member, head, &read_body(body).await.ok()?).await);
         }
         if path.starts_with("/raft") {
             let caller = Caller::of(&head.headers, 0)?;
-            join.current().caller = Some(caller.to_string());
+            role.join()?.current().caller = Some(caller.to_string());
         }
         None
     }
@@ -213,16 +211,17 @@ impl Refuser {
     }
 
     fn probe_page(&self, head: &Parts) -> Option<Response<Bytes>> {
-        let join = &self.waiting.join;
+        let role = &self.waiting.role;
         let down = StatusCode::SERVICE_UNAVAILABLE;
         Some(match head.uri.path() {
             "/livez" | "/livez/serializable_read" => text("ok\n".into()),
-            "/readyz" => {
-                error(down, &format!("[-]{} failed: {}\n", join.check_name(), join.describe()))
-            }
+            "/readyz" => error(
+                down,
+                &format!("[-]{} failed: {}\n", role.check_name()?, role.process().describe()),
+            ),
             "/health" => error(down, &unhealthy(&self.why())),
             "/metrics" => {
-                let member = join.current().member.clone();
+                let member = role.process().member();
                 metrics_page(member.as_ref().map_or(&self.waiting.metrics, |m| &m.metrics), head)
             }
             _ => return None,

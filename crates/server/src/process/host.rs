@@ -1,5 +1,5 @@
 //! A server that keeps its ports bound while its member is stopped and replaced, as auto-join and
-//! replicas require. One thread runs the [`Role`] and serves any ports that the member does not.
+//! replicas require. One thread runs the role's [`Driver`], and serves any ports that the member does not.
 //! The server has its own `Lifecycle`, which spans the lifecycles of the successive members.
 
 use std::cell::RefCell;
@@ -10,29 +10,26 @@ use anyhow::anyhow;
 use etch_config::Config;
 use etch_member::Member;
 use etch_member::lifecycle::{End, Fatal, Lifecycle, Progress};
-use etch_member::start::{StartError, Stopped};
+use etch_member::start::{StartError, Startup, Stopped};
 use etch_os::log_error;
-use etch_os::logging::Logger;
 use futures_util::future::OptionFuture;
 use tokio::time::sleep;
 
 use crate::ports::accept::Listener;
-use crate::ports::{bind, early, thread, waiting};
-use crate::process::join_state::{JoinState, MemberPorts, Requests};
+use crate::ports::{thread, waiting};
+use crate::process::role::Role;
+use crate::process::state::{MemberPorts, Process};
 use crate::run::{self, Deployment, Event, OnEvent, Threads};
 
 /// How often a stop checks whether the last request has let go of the database.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Decides when members start and stop.
-pub trait Role: Sized {
+pub trait Driver {
     /// The name of the thread that runs the role.
     const THREAD: &'static str;
 
-    /// Creates the role. An error aborts the server's startup.
-    fn new(host: Host, requests: Requests) -> anyhow::Result<Self>;
-
-    /// Returns the host that was passed to [`Role::new`].
+    /// Returns the host that runs the role's members.
     fn host(&self) -> &Host;
 
     /// Runs the role until a fatal error occurs, and returns the error message.
@@ -41,8 +38,7 @@ pub trait Role: Sized {
 
 /// Starts and stops the members of a server.
 pub struct Host {
-    /// The process state that the status, health and metrics pages report.
-    pub join: Arc<JoinState>,
+    role: Role,
     /// The lifecycle of the server.
     pub lifecycle: Arc<Lifecycle>,
     deployment: Deployment,
@@ -54,41 +50,29 @@ pub struct Host {
 }
 
 impl Host {
-    /// Runs `recover` on a blocking thread, and starts the threads of the member that it returns.
+    /// Inspects the data directory and runs `recover` on a blocking thread. Then starts the threads of
+    /// the recovered member.
     pub async fn start(
         &self,
         config: Config,
-        recover: impl for<'a> FnOnce(&'a Config, &'a Logger) -> Result<Stopped<'a>, StartError>
-        + Send
-        + 'static,
+        recover: impl for<'a> FnOnce(Startup<'a>) -> Result<Stopped<'a>, StartError> + Send + 'static,
     ) -> Result<Arc<Member>, StartError> {
-        let join = Arc::clone(&self.join);
+        let role = self.role.clone();
         let deployment = self.deployment;
         let listeners = self.listeners.iter().filter_map(Weak::upgrade).collect();
         let started = blocking(move || {
-            let stopped = recover(&config, &join.log)?;
+            let process = Arc::clone(role.process());
+            let stopped = recover(run::inspect(&config, &process.tls, &process.log)?)?;
             let member = Arc::clone(&stopped.member);
-            join.add_source(&member.metrics);
-            join.current().member = Some(Arc::clone(&member));
-            // During the check, `ports::waiting` answers the hash requests of other members.
-            if config.mode().is_member() {
-                early::check_hashes(&config, &member, &[])?;
-            }
-            let threads = run::serve(
-                &config,
-                stopped,
-                listeners,
-                Some(Arc::clone(&join)),
-                deployment,
-                Box::new(|_| {}),
-            )?;
+            let threads =
+                run::serve(&config, stopped, listeners, role, deployment, Box::new(|_| {}))?;
             Ok::<_, StartError>((member, threads))
         });
         let (member, threads) = started.await?;
-        self.join.member_ports.send_replace(MemberPorts::Early);
-        let join = Arc::clone(&self.join);
+        let process = Arc::clone(self.role.process());
+        process.member_ports.send_replace(MemberPorts::Early);
         let server = Arc::clone(&self.lifecycle);
-        tokio::task::spawn_local(follow(Arc::clone(&threads.0), join, server));
+        tokio::task::spawn_local(follow(Arc::clone(&threads.0), process, server));
         self.threads.replace(Some(threads));
         Ok(member)
     }
@@ -106,8 +90,8 @@ impl Host {
     /// Whether the member has lost its files, and a restart would create an empty cluster instead of
     /// repairing the member from other voters or from the archive.
     fn would_restart_empty(&self) -> bool {
-        let config = &self.join.config;
-        let member = self.join.current().member.clone();
+        let config = &self.role.process().config;
+        let member = self.role.process().member();
         config.auto_join.founds
             && !config.archive.is_on()
             && member.is_some_and(|member| {
@@ -133,7 +117,7 @@ impl Host {
         self.skip_drain();
         self.end_member().await;
         let threads = self.threads.take();
-        let member = self.join.current().member.take();
+        let member = self.role.process().current().member.take();
         let database = member.as_ref().map(|member| Arc::downgrade(&member.backend));
         blocking(move || drop((threads, member))).await;
         // A peer's hash request may still be reading the database, which keeps the file locked.
@@ -145,12 +129,12 @@ impl Host {
 
 /// Tracks a member until it halts: hands the ports over to the member, marks the server as ready
 /// when the member is ready, and finally takes the ports back.
-async fn follow(member: Arc<Lifecycle>, join: Arc<JoinState>, server: Arc<Lifecycle>) {
+async fn follow(member: Arc<Lifecycle>, process: Arc<Process>, server: Arc<Lifecycle>) {
     let progress = async {
         member.until(|progress| progress.is_open).await;
-        join.member_ports.send_replace(MemberPorts::All);
+        process.member_ports.send_replace(MemberPorts::All);
         member.until(|progress| progress.is_ready).await;
-        let _ = join.report.subscribe().wait_for(|report| report.is_ready).await;
+        let _ = process.report.subscribe().wait_for(|report| report.is_ready).await;
         server.set_ready();
         std::future::pending().await
     };
@@ -159,7 +143,7 @@ async fn follow(member: Arc<Lifecycle>, join: Arc<JoinState>, server: Arc<Lifecy
         () = member.halted() => {}
         () = progress => {}
     }
-    join.member_ports.send_replace(MemberPorts::None);
+    process.member_ports.send_replace(MemberPorts::None);
 }
 
 /// Runs `work` on a blocking thread, so that the ports are served meanwhile. A panic in `work` is
@@ -169,55 +153,52 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-/// Binds the ports and starts the role's thread; also returns the URLs of the gRPC ports.
-pub fn start<R: Role>(
-    config: &Config,
-    log: &Logger,
+/// Starts the role's thread, and creates the driver on it with `new`. An error of `new` fails the
+/// start.
+pub fn start<D: Driver>(
+    role: Role,
+    listeners: Vec<Arc<Listener>>,
     deployment: Deployment,
     mut on_event: OnEvent,
-) -> Result<(Threads, Vec<String>), StartError> {
-    let listeners = bind::bind(config, log)?;
-    let config = &bind::with_bound_ports(config, &listeners);
-    let urls = bind::grpc_urls(&listeners);
-    let (join, requests) = JoinState::new(config, log)?;
-    let threads = Threads(Lifecycle::new(&Arc::default(), log));
+    new: impl FnOnce(Host) -> anyhow::Result<D> + Send + 'static,
+) -> Result<Threads, StartError> {
+    let threads = Threads(Lifecycle::new(&Arc::default(), &role.process().log));
     let lifecycle = Arc::clone(&threads.0);
-    // The role is constructed on its own thread. This channel reports whether that succeeded.
     let (started, has_started) = std::sync::mpsc::channel();
     on_event(Event::Stoppable(&lifecycle));
-    threads.0.spawn(R::THREAD, move || {
+    threads.0.spawn(D::THREAD, move || {
         let made = thread::runtime().map_err(|why| anyhow!("cannot start a runtime: {why}"));
         let made = made.and_then(|runtime| {
             let listeners = listeners.iter().map(Arc::downgrade).collect();
             let lifecycle = Arc::clone(&lifecycle);
-            let host = Host { join, lifecycle, deployment, listeners, threads: RefCell::default() };
-            Ok((runtime, R::new(host, requests)?))
+            let host = Host { role, lifecycle, deployment, listeners, threads: RefCell::default() };
+            Ok((runtime, new(host)?))
         });
         let _ = started.send(made.as_ref().map(drop).map_err(ToString::to_string));
-        let (runtime, process) = made.ok()?;
-        runtime.block_on(live(&process, listeners, &lifecycle, on_event));
-        // Return the role and the runtime, so that they are dropped after the thread's exit is
+        let (runtime, driver) = made.ok()?;
+        runtime.block_on(live(&driver, listeners, &lifecycle, on_event));
+        // Return the driver and the runtime, so that they are dropped after the thread's exit is
         // reported. Dropping them joins threads that may be blocked on the disk.
-        Some((process, runtime))
+        Some((driver, runtime))
     })?;
-    has_started.recv().map_err(|_| format!("the thread {} has ended", R::THREAD))??;
-    Ok((threads, urls))
+    has_started.recv().map_err(|_| format!("the thread {} has ended", D::THREAD))??;
+    Ok(threads)
 }
 
 /// Runs until the server is stopped or fails, and halts `lifecycle`.
 async fn live(
-    role: &impl Role,
+    driver: &impl Driver,
     listeners: Vec<Arc<Listener>>,
     lifecycle: &Lifecycle,
     mut on_event: OnEvent,
 ) {
-    let host = role.host();
-    let join = &role.host().join;
-    let mut running = Box::pin(role.run());
+    let host = driver.host();
+    let process = host.role.process();
+    let mut running = Box::pin(driver.run());
     tokio::select! {
         why = &mut running => {
             let fatal = host.fatal().unwrap_or_else(|| {
-                log_error!(join.log, "the member cannot go on", "error" => why);
+                log_error!(process.log, "the member cannot go on", "error" => why);
                 Fatal::Failed(why)
             });
             if host.would_restart_empty() {
@@ -225,12 +206,12 @@ async fn live(
             }
             return lifecycle.fail(fatal);
         }
-        () = waiting::serve(Arc::clone(join), listeners, run::limits(&join.config)) => {}
+        () = waiting::serve(host.role.clone(), listeners, run::limits(&process.config)) => {}
         () = lifecycle.until(Progress::is_ending) => {}
     }
-    // Keep a replica's role running during shutdown, since calls in progress need the connection to
+    // Keep a replica's driver running during shutdown, since calls in progress need the connection to
     // its source.
-    let running = OptionFuture::from((!join.config.mode().is_member()).then_some(running));
+    let running = OptionFuture::from(host.role.replica().map(|_| running));
     if !lifecycle.progress().is_halted {
         on_event(Event::Stopping);
     }

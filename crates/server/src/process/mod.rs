@@ -1,17 +1,24 @@
-//! The supervision of a process that outlives its member: `--auto-join`, `--observer` and
-//! `--replica-of`.
+//! The process around a member.
 //!
-//! [`host`] keeps the ports, and starts and stops members. [`auto_join`] and [`replica`] decide when
-//! it does so. [`join_state`] and [`replica_state`] hold what they share with the request handlers.
+//! Every process has its [`state`] and its [`tls`] files, and one [`role`]. [`start`] starts
+//! the process in any role.
 //!
-//! `Config::mode` tells how the process's membership is managed: `Manual`, `AutoJoin`, `Observer`
-//! or `Replica`. The start, the cluster tasks and the status page match on that value. This module
-//! is used in every mode except `Manual`.
+//! | Role | Its own state | What starts and stops members |
+//! |---|---|---|
+//! | `Manual` | none | [`manual`], once |
+//! | `AutoJoin` | [`join_state`] | [`auto_join`], on the host's thread |
+//! | `Replica` | [`replica_state`] | [`replica`], on the host's thread |
 
 pub mod auto_join;
+pub mod commands;
 pub mod host;
 pub mod join_state;
+mod manual;
 mod repair_log;
 pub mod replica;
 pub mod replica_state;
+pub mod role;
 mod room;
+pub mod start;
+pub mod state;
+pub mod tls;

@@ -1,21 +1,96 @@
-//! Replication state that is shared between threads: a source's settings, the replicas that
-//! are looking for a source, and a replica's lag.
+//! Replication state that is shared between threads: the state of a replica, a source's
+//! settings, and the replicas that are looking for a source.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use etch_cluster::health::Replica;
+use etch_cluster::health::{FailedCopies, Replica};
 use etch_config::Config;
 use etch_config::urls::Url;
+use etch_member::auto_join::Credentials;
 use etch_member::peers::frames::{SEARCHER, SEARCHER_POSITION, Welcome};
-use etch_tls::Acceptor;
+use etch_os::metrics::Counter;
 use http::HeaderMap;
 use tokio::sync::Semaphore;
 
+use crate::process::state::Process;
+
 /// The maximum number of concurrent database transfers to replicas.
 const COPIES_MAX: usize = 2;
+
+/// The state that a process with `--replica-of` shares with its request handlers.
+pub struct ReplicaState {
+    /// The state that every role has.
+    pub process: Arc<Process>,
+    /// The password of `--auto-join-password-file`.
+    pub credentials: Credentials,
+    /// How many times the replica has begun to copy the database of a source.
+    pub copies: Counter,
+    /// How far the replica is behind.
+    pub lag: Lag,
+    current: Mutex<ReplicaProgress>,
+}
+
+/// The mutable part of [`ReplicaState`], which the replica thread updates.
+#[derive(Default)]
+pub struct ReplicaProgress {
+    /// The IDs of this replica and of its upstream sources, used to detect replication cycles.
+    pub upstream: Vec<u64>,
+    /// The name of the source.
+    pub source: String,
+    /// The quota of the last source, or 0 if there was no source yet.
+    pub source_quota: i64,
+    /// Whether the last source requires client certificates.
+    pub source_needs_certificates: bool,
+    /// The copies of the database that have failed since the replica last caught up.
+    pub failed_copies: Option<FailedCopies>,
+    /// The snapshot files in which the replica keeps discarded databases.
+    pub kept_files: Vec<String>,
+    /// Whether this replica has discarded data that must not be served. Its downstream replicas
+    /// hold the same data, and must discard it too.
+    pub has_withdrawn: bool,
+}
+
+impl ReplicaState {
+    /// Creates the state and reads the password file.
+    pub fn new(process: Arc<Process>) -> anyhow::Result<Arc<Self>> {
+        let credentials = Credentials::new(&process.config)?;
+        let (copies, lag, current) = Default::default();
+        Ok(Arc::new(Self { process, credentials, copies, lag, current }))
+    }
+
+    /// Locks the mutable state. The caller must release the guard promptly.
+    pub fn current(&self) -> MutexGuard<'_, ReplicaProgress> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the status of this replica, followed by that of its downstream replicas.
+    pub fn replicas(&self) -> Vec<Replica> {
+        let config = &self.process.config;
+        let id = self.process.current().instance;
+        let current = self.current();
+        let mut us = Replica {
+            id,
+            name: config.name.clone(),
+            source: current.source.clone(),
+            client_urls: etch_config::urls::strings(&config.advertise_client_urls),
+            version: env!("CARGO_PKG_VERSION").into(),
+            lag_ms: self.lag.get().as_millis() as u64,
+            failed_copies: current.failed_copies.clone(),
+            kept_files: current.kept_files.clone(),
+            ..Replica::default()
+        };
+        drop(current);
+        let Some(member) = self.process.member() else { return vec![us] };
+        let known = member.view.source_heartbeat().map_or(0, |heartbeat| heartbeat.applied);
+        us.lag_entries = known.max(member.view.committed()).saturating_sub(member.view.applied());
+        us.revision = member.store.revision();
+        us.is_stopping = member.lifecycle.progress().is_ending();
+        [us].into_iter().chain(member.peers.links.replicas()).collect()
+    }
+}
 
 /// The state that a server needs to feed replicas.
 pub struct ReplicaFeedState {
@@ -30,8 +105,6 @@ pub struct ReplicaFeedState {
     pub is_open: bool,
     /// Held while a replica's password is compared with the password file, to limit the rate of guesses.
     pub password_check: tokio::sync::Mutex<()>,
-    /// Whether a peer's certificate proves that the peer is no user.
-    pub peer_trust: PeerTrust,
     client_urls: Vec<Url>,
 }
 
@@ -57,7 +130,6 @@ impl ReplicaFeedState {
             is_off: config.replica_feed == "off",
             is_open: config.replica_feed == "any-peer",
             password_check: tokio::sync::Mutex::default(),
-            peer_trust: PeerTrust::new(config),
             client_urls: config.listen_client_urls.clone(),
         }
     }
@@ -68,35 +140,6 @@ impl ReplicaFeedState {
         self.client_urls
             .iter()
             .any(|url| !url.is_unix() && (address.is_loopback() || !is_local(url)))
-    }
-}
-
-/// Tells whether the peer ports could accept a user's certificate. If they could, a certificate is
-/// not enough for `cluster init` or `cluster recover`.
-pub struct PeerTrust {
-    /// Whether the operator has declared that no user has a certificate that the peer port accepts,
-    /// with a list of allowed names or with `--replica-feed=any-peer`.
-    pub trusts_all_peers: bool,
-    /// The TLS acceptors of the peer ports and of the client ports, if both use TLS.
-    pub acceptors: OnceLock<(Arc<Acceptor>, Arc<Acceptor>)>,
-}
-
-impl PeerTrust {
-    /// Reads the settings. The caller sets `acceptors` before it serves a peer port.
-    pub fn new(config: &Config) -> Self {
-        let peers = &config.peer_tls.options;
-        let checks_names = !peers.allowed_cns.is_empty() || !peers.allowed_hostnames.is_empty();
-        let trusts_all_peers = checks_names || config.replica_feed == "any-peer";
-        Self { trusts_all_peers, acceptors: OnceLock::new() }
-    }
-
-    /// Whether a verified peer may be a user, because the peer ports and the client ports trust the same CA.
-    pub fn may_admit_users(&self) -> bool {
-        !self.trusts_all_peers
-            && self
-                .acceptors
-                .get()
-                .is_some_and(|(peers, clients)| peers.shares_authority_with(clients))
     }
 }
 

@@ -38,9 +38,9 @@ fn to_proto(member: &Member) -> pb::Member {
 /// own client URLs to keep its clients off the voters.
 fn members(net: &NetThreadState) -> Vec<pb::Member> {
     let mut members: Vec<_> = net.member.members().iter().map(to_proto).collect();
-    if let Some(join) = net.shared.join.as_ref().filter(|_| !net.member.mode.is_member()) {
+    if let Some(replica) = net.shared.role.replica() {
         for member in members.iter_mut().filter(|member| !member.client_ur_ls.is_empty()) {
-            member.client_ur_ls = urls::strings(&join.config.advertise_client_urls);
+            member.client_ur_ls = urls::strings(&replica.process.config.advertise_client_urls);
         }
     }
     members
@@ -190,12 +190,12 @@ fn parse_urls(table: &Members, given: &[String]) -> Result<Vec<String>, Error> {
 /// Such a URL is accepted even if etcd could not parse it, so that a member that has removed its
 /// old ID can rejoin.
 async fn is_listed_among_etchs(net: &NetThreadState, given: &[String]) -> bool {
-    let (Some(join), [url]) = (&net.shared.join, given) else { return false };
+    let (Some(join), [url]) = (net.shared.role.join(), given) else { return false };
     if !join.list().has_url(url) {
         return false;
     }
     let others: Vec<String> = net.member.other_members().flat_map(|(_, urls)| urls).collect();
-    let answers = probe(&net.member.peers.client, &others, &join.config).await;
+    let answers = probe(&net.member.peers.client, &others, &join.process.config).await;
     answers.iter().all(|answer| answer.status().is_some())
 }
 

@@ -27,7 +27,7 @@ use tokio::time::MissedTickBehavior;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::{NetThreadState, internal};
-use crate::process::join_state::random;
+use crate::process::state::random;
 
 /// The number of snapshot bytes in one response message.
 const BLOB_BYTES: usize = 32 << 10;

@@ -19,8 +19,9 @@ use etch_raft_node::{Recovery, SnapshotFile};
 use etch_state::copies::CopyPosition;
 
 use crate::auth::password::Passwords;
+use crate::process::commands::{Init, InitialData, NEEDS_PASSWORD};
 use crate::process::host::blocking;
-use crate::process::join_state::{Init, InitialData, NEEDS_PASSWORD, random};
+use crate::process::state::random;
 use crate::run::memory_shares;
 
 /// Reads the position of a snapshot file, or returns `None` if the file cannot be read.

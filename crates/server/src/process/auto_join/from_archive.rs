@@ -16,8 +16,9 @@ use etch_state::copies::{CopyPosition, History};
 
 use super::directory::snapshot_position;
 use crate::ports::archive_end::{self, CancelOnDrop, archived_moment, look_up};
+use crate::process::commands::{InitialData, Upload};
 use crate::process::host::blocking;
-use crate::process::join_state::{InitialData, JoinState, Upload};
+use crate::process::join_state::JoinState;
 
 /// The time between two reports of a restore's progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,13 +37,13 @@ pub(super) async fn prepare(
         match &data {
             InitialData::Archive(moment, timeline, file) => {
                 let reporter = Arc::clone(&join);
-                let access = Access::new(&join.config.archive.store)?;
+                let access = Access::new(&join.process.config.archive.store)?;
                 let archive = access.open_retrying(&cancel, move |line| report(&reporter, line))?;
                 let restored = restore(&join, &archive, (*moment, *timeline), file, &cancel);
-                join.set_report(Report::default());
+                join.process.set_report(Report::default());
                 restored.map_err(refusal)?;
             }
-            InitialData::Empty { is_confirmed: false } if join.config.archive.is_on() => {
+            InitialData::Empty { is_confirmed: false } if join.process.config.archive.is_on() => {
                 if has_timeline(&join, &cancel)? {
                     return Err("the archive has the data of a cluster: give --from-archive to restore it, or --empty to \
                                 start without it"
@@ -62,7 +63,9 @@ pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<InitialData>,
     let reader = Arc::clone(join);
     let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
-    if !join.config.archive.has_url() || !blocking(move || has_timeline(&reader, &cancel)).await? {
+    if !join.process.config.archive.has_url()
+        || !blocking(move || has_timeline(&reader, &cancel)).await?
+    {
         return Ok(None);
     }
     let file = Upload(Arc::clone(&join.upload_path).lock_owned().await);
@@ -77,7 +80,8 @@ pub(super) async fn look_before_restore(
     data: &InitialData,
 ) -> (Option<i64>, Option<ArchiveEnd>) {
     let is_end = matches!(data, InitialData::Archive(Moment::Latest, None, _));
-    if is_end || matches!(data, InitialData::Empty { .. }) || !join.config.archive.has_url() {
+    if is_end || matches!(data, InitialData::Empty { .. }) || !join.process.config.archive.has_url()
+    {
         return (Some(0), None);
     }
     let read = |archive: &Archive| {
@@ -86,7 +90,7 @@ pub(super) async fn look_before_restore(
     };
     look_up(join, read).await.unwrap_or_else(|why| {
         log_warn!(
-            join.log,
+            join.process.log,
             "cannot read the highest revision of the archive; raising the revision by the clock",
             "error" => why.to_string(),
         );
@@ -109,13 +113,14 @@ fn refusal(error: Error) -> CommandError {
 }
 
 fn has_timeline(join: &JoinState, cancel: &Cancel) -> Result<bool, CommandError> {
-    let archive = Access::new(&join.config.archive.store).and_then(|access| access.open(cancel));
+    let archive =
+        Access::new(&join.process.config.archive.store).and_then(|access| access.open(cancel));
     let timelines = archive?.timelines();
     Ok(!timelines.map_err(refusal)?.is_empty())
 }
 
 fn report(join: &JoinState, progress: &str) {
-    join.set_report(Report {
+    join.process.set_report(Report {
         reason: Some(format!("{}: {progress}", ReasonKind::Restoring.prefix())),
         reason_kind: ReasonKind::Restoring,
         ..Report::default()
@@ -131,12 +136,12 @@ fn restore(
 ) -> Result<(), Error> {
     report(join, "looks for the moment");
     let mut target = archive.locate(moment, timeline)?;
-    if join.config.archive.store.is_read_only {
+    if join.process.config.archive.store.is_read_only {
         target.set_practice();
     }
     let disk = RealDisk::without_flush();
-    disk.create_dir_all(join.config.data_dir.as_ref())
-        .map_err(|why| Error::Local(format!("{}: {why}", join.config.data_dir)))?;
+    disk.create_dir_all(join.process.config.data_dir.as_ref())
+        .map_err(|why| Error::Local(format!("{}: {why}", join.process.config.data_dir)))?;
     let mut percent = 0;
     let mut entries = 0;
     let mut reported = Instant::now();
@@ -147,12 +152,12 @@ fn restore(
             Step::Downloaded { done, total } => percent = done * 100 / total,
             Step::Applied(count) => entries += count,
             Step::SkippedBase(why) => {
-                log_warn!(join.log, "trying an older base", "error" => why.to_string());
+                log_warn!(join.process.log, "trying an older base", "error" => why.to_string());
                 warnings.push(format!("{why}; replayed from an older base"));
             }
             Step::Doubt(why) => {
                 warnings.push(why.to_string());
-                log_warn!(join.log, "restoring a doubtful moment", "reason" => why);
+                log_warn!(join.process.log, "restoring a doubtful moment", "reason" => why);
             }
             _ => {}
         }
@@ -168,7 +173,7 @@ fn restore(
     let to = Workspace { disk: Arc::new(disk), path: path.to_path_buf() };
     let mark = archive.restore(&target, Some(unix_ms()), &to, &mut watcher)?.mark;
     log_info!(
-        join.log,
+        join.process.log,
         "restored from the archive",
         "timeline" => target.timeline.number,
         "revision" => mark.revision,
@@ -189,10 +194,10 @@ fn restore(
 
 fn quota_warning(join: &JoinState, restored: &Path) -> Option<String> {
     // A negative value disables the quota.
-    let quota = u64::try_from(join.config.quota()).ok()?;
+    let quota = u64::try_from(join.process.config.quota()).ok()?;
     // Lossy: the size only decides about a warning.
     let size = Some(restored.metadata().ok()?.len()).filter(|size| *size >= quota)?;
-    log_warn!(join.log, "the restored database exceeds the quota", "size" => size, "quota" => quota);
+    log_warn!(join.process.log, "the restored database exceeds the quota", "size" => size, "quota" => quota);
     Some(format!(
         "the restored database has {}, and the quota is {}: writes fail until all members have a higher \
          --quota-backend-bytes",

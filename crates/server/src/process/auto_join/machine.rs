@@ -16,7 +16,7 @@ use etch_member::auto_join::{Calls, member_status, probe};
 use etch_member::clock::Clock;
 use etch_member::inbox::{self, answer_channel};
 use etch_member::lifecycle::{End, Fatal, Progress};
-use etch_member::start::{StartError, Startup};
+use etch_member::start::StartError;
 use etch_os::{log_error, log_warn};
 use etch_raft_node::Initiator;
 use tokio::sync::Mutex;
@@ -25,13 +25,14 @@ use tokio::time::{sleep, timeout};
 use super::directory::{Directory, snapshot_position};
 use crate::auth::password::Passwords;
 use crate::ports::founder;
-use crate::process::host::{Host, Role, blocking};
-use crate::process::join_state::{Init, InitialData, JoinState, Reply, Request, Requests, random};
+use crate::process::commands::{Init, InitialData, Reply, Request, Requests};
+use crate::process::host::{Driver, Host, blocking};
+use crate::process::join_state::JoinState;
 use crate::process::room;
-use crate::run;
+use crate::process::state::random;
 
-/// A server process that runs with `--auto-join` or `--observer`.
-pub struct Process {
+/// The driver of a process that runs with `--auto-join` or `--observer`.
+pub struct AutoJoin {
     join: Arc<JoinState>,
     settings: Settings,
     clock: Clock,
@@ -47,32 +48,8 @@ pub struct Process {
     host: Host,
 }
 
-impl Role for Process {
+impl Driver for AutoJoin {
     const THREAD: &'static str = "auto-join";
-
-    fn new(host: Host, requests: Requests) -> anyhow::Result<Self> {
-        let join = Arc::clone(&host.join);
-        let config = &join.config;
-        let log = &join.log;
-        let url = config
-            .initial_advertise_peer_urls
-            .first()
-            .ok_or_else(|| anyhow!("no peer URL is advertised"))?;
-        let is_observer = config.mode() == Mode::Observer;
-        Ok(Self {
-            settings: Settings { name: config.name.clone(), url: url.to_string(), is_observer },
-            clock: Clock::start(),
-            directory: Directory::new(config, log)?,
-            peers: etch_raft_transport::Client::new(etch_member::peers::dialer(config, log)?),
-            calls: Calls::new(config, log, &join.credentials),
-            passwords: Passwords::new(config.bcrypt_cost, &host.lifecycle.threads),
-            requests: Mutex::new(requests),
-            reply: RefCell::default(),
-            init: RefCell::default(),
-            host,
-            join,
-        })
-    }
 
     fn host(&self) -> &Host {
         &self.host
@@ -80,7 +57,8 @@ impl Role for Process {
 
     async fn run(&self) -> String {
         let join = &self.join;
-        let founds = join.config.auto_join.founds && join.config.mode() == Mode::AutoJoin;
+        let founds =
+            join.process.config.auto_join.founds && join.process.config.mode() == Mode::AutoJoin;
         let beside = async {
             tokio::select! {
                 () = super::repair_check::run(join) => {}
@@ -95,14 +73,38 @@ impl Role for Process {
     }
 }
 
-impl Process {
+impl AutoJoin {
+    /// Creates the driver, which takes the commands of the operator from `requests`.
+    pub fn new(host: Host, join: Arc<JoinState>, requests: Requests) -> anyhow::Result<Self> {
+        let config = &join.process.config;
+        let log = &join.process.log;
+        let url = config
+            .initial_advertise_peer_urls
+            .first()
+            .ok_or_else(|| anyhow!("no peer URL is advertised"))?;
+        let is_observer = config.mode() == Mode::Observer;
+        Ok(Self {
+            settings: Settings { name: config.name.clone(), url: url.to_string(), is_observer },
+            clock: Clock::start(),
+            directory: Directory::new(config, log)?,
+            peers: etch_raft_transport::Client::new(join.process.tls.dialer.clone()),
+            calls: Calls::new(config, log, &join.credentials),
+            passwords: Passwords::new(config.bcrypt_cost, &host.lifecycle.threads),
+            requests: Mutex::new(requests),
+            reply: RefCell::default(),
+            init: RefCell::default(),
+            host,
+            join,
+        })
+    }
+
     /// Warns if the restored data has authentication off, although the members have a password.
     async fn warn_if_open(&self) {
         const WARNING: &str = "authentication is off in the restored data, so any client has full \
             access; run `etchctl auth enable`, or restore again with --enable-auth";
         let has_password = matches!(self.join.credentials.password().await, Ok(Some(_)));
         if has_password && Arc::clone(&self.directory).is_auth_off().await {
-            log_warn!(self.join.log, WARNING);
+            log_warn!(self.join.process.log, WARNING);
             #[cfg(feature = "archive")]
             super::from_archive::warn(&self.join, WARNING);
         }
@@ -122,11 +124,11 @@ impl Process {
     }
 
     fn current(&self) -> Option<Arc<Member>> {
-        self.join.current().member.clone()
+        self.join.process.member()
     }
 }
 
-impl Machine for Process {
+impl Machine for AutoJoin {
     fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -140,15 +142,15 @@ impl Machine for Process {
     }
 
     fn report(&self, report: Report) {
-        self.join.set_report(report);
+        self.join.process.set_report(report);
     }
 
     fn instance(&self) -> u64 {
-        self.join.current().instance
+        self.join.process.current().instance
     }
 
     fn new_instance(&self) {
-        self.join.current().instance = random();
+        self.join.process.current().instance = random();
     }
 
     async fn pause(&self, ms: u64) -> Option<Command> {
@@ -192,19 +194,19 @@ impl Machine for Process {
             (None, Ok(())) => {}
             // `stop` has already answered the recovery request, so log and record the failure.
             (None, Err(CommandError { why, .. })) => {
-                log_error!(self.join.log, "recovery has failed", "error" => why);
+                log_error!(self.join.process.log, "recovery has failed", "error" => why);
                 self.join.current().failed_recovery = Some(why.clone());
             }
         }
     }
 
     async fn probe(&self, urls: &[String]) -> Vec<ProbeResult> {
-        probe(&self.peers, urls, &self.join.config).await
+        probe(&self.peers, urls, &self.join.process.config).await
     }
 
     async fn callers(&self) -> Vec<String> {
         self.join.current().caller = None;
-        sleep(founder::listening_time(&self.join.config).unwrap_or_default()).await;
+        sleep(founder::listening_time(&self.join.process.config).unwrap_or_default()).await;
         self.join.current().caller.take().into_iter().collect()
     }
 
@@ -238,12 +240,12 @@ impl Machine for Process {
 
     async fn check_room(&self, database_bytes: u64) -> anyhow::Result<()> {
         let join = Arc::clone(&self.join);
-        blocking(move || room::check(&join.config, database_bytes)).await
+        blocking(move || room::check(&join.process.config, database_bytes)).await
     }
 
     async fn create_cluster(&self) -> Result<(), CommandError> {
         let init = self.init.take().ok_or("no command has asked for a cluster")?;
-        self.join.config.check_may_create_cluster()?;
+        self.join.process.config.check_may_create_cluster()?;
         #[cfg(feature = "archive")]
         let init =
             Init { data: super::from_archive::prepare(&self.join, init.data).await?, ..init };
@@ -270,7 +272,7 @@ impl Machine for Process {
 
     async fn set_aside(&self) -> anyhow::Result<()> {
         // The data of a removed member is set aside too, but that is not a repair.
-        if self.join.report.borrow().state == State::Damaged {
+        if self.join.process.report.borrow().state == State::Damaged {
             let join = Arc::clone(&self.join);
             blocking(move || join.record_repair()).await;
         }
@@ -282,8 +284,7 @@ impl Machine for Process {
     }
 
     async fn start(&self, start: Start) -> Result<(), Ended> {
-        let started = self.host.start(self.join.config.clone(), |config, log| {
-            let mut startup = Startup::new(config, run::memory_shares(config), log)?;
+        let started = self.host.start(self.join.process.config.clone(), |mut startup| {
             if let Start::Joined(Added { cluster, us, others }) = start {
                 startup.adopt(cluster, us, others);
             }

@@ -9,4 +9,4 @@ mod moved;
 mod repair_check;
 mod self_init;
 
-pub use self::machine::Process;
+pub use self::machine::AutoJoin;

@@ -6,8 +6,9 @@ use etch_disk::backend::open_read_only;
 use etch_disk::fs::RealDisk;
 use etch_state::members::{Member, Members};
 
+use crate::process::commands::{Init, InitialData, Upload};
 use crate::process::host::blocking;
-use crate::process::join_state::{Init, InitialData, JoinState, Upload};
+use crate::process::join_state::JoinState;
 
 /// Refuses an unconfirmed restore of data whose voters were all at other peer URLs, if the new cluster
 /// would write to an archive that is not known to be empty. `highest_archived` is the archive's highest
@@ -18,7 +19,7 @@ pub(super) async fn check_confirmed(
     highest_archived: Option<i64>,
 ) -> Result<(), CommandError> {
     let path = match &init.data {
-        _ if init.is_move || !join.config.archive.is_on() => return Ok(()),
+        _ if init.is_move || !join.process.config.archive.is_on() => return Ok(()),
         InitialData::Archive(.., Upload(path)) => path.to_path_buf(),
         InitialData::Snapshot(Upload(path)) if highest_archived != Some(0) => path.to_path_buf(),
         InitialData::Snapshot(_) | InitialData::Empty { .. } => return Ok(()),

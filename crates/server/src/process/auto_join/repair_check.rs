@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use etch_cluster::{CallError, ProbeResult, Row};
 use etch_member::Member;
 use etch_member::auto_join::{Calls, CredentialFiles, probe};
@@ -71,12 +70,12 @@ impl Login {
     }
 
     async fn attempt(&mut self, join: &JoinState, inputs: &Inputs) -> Result<(), CallError> {
-        if join.config.max_learners == 0 {
+        if join.process.config.max_learners == 0 {
             return Err(CallError::Denied(
                 "a repair needs a learner, and --max-learners is 0".into(),
             ));
         }
-        let new = || Calls::new(&join.config, &join.log, &join.credentials);
+        let new = || Calls::new(&join.process.config, &join.process.log, &join.credentials);
         self.calls.get_or_insert_with(new).test(&inputs.via, inputs.admins.0.is_some()).await?;
         reaches_itself(join).await.map_err(|why| CallError::Other(why.to_string()))
     }
@@ -84,11 +83,10 @@ impl Login {
 
 /// Checks that this process answers at its own peer URL, which a repair requires.
 async fn reaches_itself(join: &JoinState) -> anyhow::Result<()> {
-    let dialer = join.current().member.as_ref().map(|member| Arc::clone(&member.peers.dialer));
-    let peers = etch_raft_transport::Client::new(dialer.ok_or_else(|| anyhow!("no member runs"))?);
-    let urls = etch_config::urls::strings(&join.config.initial_advertise_peer_urls);
-    let answers = probe(&peers, &urls, &join.config).await;
-    ProbeResult::check_own(answers.first(), &urls.concat(), join.current().instance)
+    let peers = etch_raft_transport::Client::new(join.process.tls.dialer.clone());
+    let urls = etch_config::urls::strings(&join.process.config.initial_advertise_peer_urls);
+    let answers = probe(&peers, &urls, &join.process.config).await;
+    ProbeResult::check_own(answers.first(), &urls.concat(), join.process.current().instance)
 }
 
 /// Repeats the dry run of a repair and publishes the results. Never returns.
@@ -102,7 +100,7 @@ pub(super) async fn run(join: &Arc<JoinState>) {
         let Some((inputs, database_bytes)) = inputs(join).await else { continue };
         if Instant::now() >= room_due {
             let join = Arc::clone(join);
-            room = blocking(move || room::check(&join.config, database_bytes)).await;
+            room = blocking(move || room::check(&join.process.config, database_bytes)).await;
             room_due = Instant::now() + ROOM_INTERVAL;
         }
         let admins = inputs.admins.clone();
@@ -114,10 +112,10 @@ pub(super) async fn run(join: &Arc<JoinState>) {
         let no_room = room.as_ref().err().map(ToString::to_string);
         let obstacles: Vec<String> = credentials.err().into_iter().chain(no_room).collect();
         for why in obstacles.iter().filter(|why| !logged.contains(*why)) {
-            log_warn!(join.log, "this member could not repair itself", "error" => why);
+            log_warn!(join.process.log, "this member could not repair itself", "error" => why);
         }
         if obstacles.is_empty() && !logged.is_empty() {
-            log_info!(join.log, "this member can repair itself again");
+            log_info!(join.process.log, "this member can repair itself again");
         }
         logged.clone_from(&obstacles);
         join.current().tested = Some(RepairCheckResult { at: Instant::now(), admins, obstacles });
@@ -127,7 +125,7 @@ pub(super) async fn run(join: &Arc<JoinState>) {
 /// Returns the inputs of the dry run and the database size. Returns `None` unless the member is
 /// serving, has a leader and is connected to a voter that a repair would call.
 async fn inputs(join: &Arc<JoinState>) -> Option<(Inputs, u64)> {
-    let member = join.current().member.clone()?;
+    let member = join.process.member()?;
     let is_published = member.lifecycle.progress().is_published;
     if !is_published || member.view.leader() == 0 {
         return None;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use etch_cluster::{CommandError, InitQuery, State};
 use etch_os::log_warn;
 
-use crate::process::join_state::{Init, InitialData, JoinState, Request};
+use crate::process::commands::{Init, InitialData, Request};
+use crate::process::join_state::JoinState;
 
 /// The initial pause between two attempts to create the cluster. The pause doubles while the attempts fail, since each
 /// attempt may read the archive.
@@ -20,11 +21,13 @@ pub(super) async fn run(join: &Arc<JoinState>) {
     let mut pause = RETRY_MIN;
     let mut logged = None;
     loop {
-        let _ = join.report.subscribe().wait_for(|report| report.state == State::Empty).await;
-        let is_founder = join.list().entries().first().is_some_and(|e| e.name == join.config.name);
+        let _ =
+            join.process.report.subscribe().wait_for(|report| report.state == State::Empty).await;
+        let is_founder =
+            join.list().entries().first().is_some_and(|e| e.name == join.process.config.name);
         let error = if is_founder { init(join).await.err().map(|error| error.why) } else { None };
         if let Some(why) = error.as_ref().filter(|_| error != logged) {
-            log_warn!(join.log, "--auto-join-init has not founded a cluster", "error" => why);
+            log_warn!(join.process.log, "--auto-join-init has not founded a cluster", "error" => why);
         }
         pause = if error.is_some() { (pause * 2).min(RETRY_MAX) } else { RETRY_MIN };
         logged = error;

@@ -122,8 +122,8 @@ impl Replica {
     /// without them. Loopback and Unix ports only cause a warning, since they may be meant for a
     /// local program.
     fn check_guarded(&self, source: usize) -> Result<(), NoSource> {
-        let join = &self.host.join;
-        for url in unguarded_urls(&join.config) {
+        let process = &self.state.process;
+        for url in unguarded_urls(&process.config) {
             if !is_local(url) {
                 let why = format!(
                     "its clients need certificates, but those of {url} would not: give the replica --certs-dir, \
@@ -132,7 +132,7 @@ impl Replica {
                 return Err(NoSource { refusers: [source].into(), ..NoSource::of(why) });
             }
             log_warn!(
-                join.log,
+                process.log,
                 "the source's clients need certificates, but local clients of this replica do not",
                 "client-url" => url.to_string(),
             );
@@ -146,7 +146,7 @@ impl Replica {
         self.probe(source).await?;
         // If the password file is unreadable, connect anyway. The source may need no password, and
         // otherwise the replica must see its refusal.
-        let read = self.host.join.credentials.password().await.map_err(|e| e.to_string());
+        let read = self.state.credentials.password().await.map_err(|e| e.to_string());
         let mut passwords = Vec::from_iter(read.clone().unwrap_or_default());
         let accepted = self.accepted_password.borrow().clone();
         passwords.extend(accepted.filter(|accepted| !passwords.contains(accepted)));
@@ -178,7 +178,7 @@ impl Replica {
             let (to, mut from) = duplex::connect(&self.client, url, PATH, PROBE_TIMEOUT)
                 .await
                 .map_err(NoSource::of)?;
-            let hello = Frame::Hello { name: self.host.join.config.name.clone(), password };
+            let hello = Frame::Hello { name: self.state.process.config.name.clone(), password };
             frames::send(&to, [hello]).await.map_err(NoSource::of)?;
             match frames::receive_first(&mut from).await.map_err(NoSource::of)? {
                 Frame::Welcome(welcome) => {
@@ -201,7 +201,7 @@ impl Replica {
 
     /// Returns the position of the data that the replica serves, or else of its previous database.
     async fn position(&self) -> Option<CopyPosition> {
-        let member = self.host.join.current().member.clone();
+        let member = self.state.process.member();
         let mut position = match member.filter(|_| self.offered.get().is_none()) {
             Some(member) => {
                 let at = member.view.position();
@@ -223,7 +223,7 @@ impl Replica {
     async fn probe(&self, source: usize) -> Result<(), NoSource> {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(PATH);
-        let us = self.host.join.replicas().swap_remove(0);
+        let us = self.state.replicas().swap_remove(0);
         let revision = self.offered.get().unwrap_or(us.revision);
         let description = json!({ "id": us.id, "name": us.name, "revision": revision });
         if revision > 0
@@ -248,7 +248,7 @@ impl Replica {
         let ids = answer.headers().get(UPSTREAM).map(|ids| serde_json::from_slice(ids.as_bytes()));
         let Some(Ok::<BTreeSet<u64>, _>(upstream)) = ids else {
             return Err(NoSource::of(format!(
-                "{}: this is no peer port of etch 0.2 or later; beside etcd, follow an --observer",
+                "{}: this is no peer port of etch; beside etcd, follow an --observer",
                 answer.status()
             )));
         };

@@ -9,7 +9,6 @@ use etch_gotext::os_error_text;
 use etch_member::Member;
 use etch_member::peers::frames::{self, Frame, Welcome};
 use etch_member::peers::replicas::REPORT_INTERVAL;
-use etch_member::start::Startup;
 use etch_raft_node::Identity;
 use etch_raft_node::replica::{End, Message};
 use etch_raft_transport::duplex::{Receiver, Sender};
@@ -20,7 +19,6 @@ use super::connect::Connection;
 use super::previous::{self, Evidence};
 use crate::process::host::blocking;
 use crate::process::room;
-use crate::run;
 
 /// The error of a copy during which the source has dropped entries that the replica would need.
 const TOO_MANY_WRITES: &str = "the writes during the copy exceeded what the source keeps for \
@@ -50,9 +48,7 @@ impl Replica {
             let recorded = self.on_disk(move |directory, _| directory.set_cluster(cluster));
             recorded.await.map_err(|error| self.write_error(&error))?;
             let identity = Identity { member: self.id, cluster };
-            let started = self.host.start(config, move |config, log| {
-                Startup::new(config, run::memory_shares(config), log)?.recover_copy(identity)
-            });
+            let started = self.host.start(config, move |startup| startup.recover_copy(identity));
             started.await.map_err(|why| End::Failed(why.to_string()))
         };
         tokio::select! {
@@ -108,7 +104,7 @@ impl Replica {
 
     /// Builds the part of the node's configuration that does not depend on a source.
     pub(super) fn node_config(&self) -> Config {
-        let mut config = self.host.join.config.clone();
+        let mut config = self.state.process.config.clone();
         config.data_dir = self.directory.path().to_string_lossy().into_owned();
         config.wal_dir.clear();
         // A replica takes a new copy at each start, so it needs neither fsync nor old WAL files.
@@ -136,7 +132,7 @@ impl Replica {
                 Frame::Piece(piece) if piece.is_empty() => return Ok(()),
                 Frame::Piece(piece) => {
                     if !std::mem::replace(has_begun, true) {
-                        self.host.join.copies.inc();
+                        self.state.copies.inc();
                     }
                     file = blocking(move || file.write_all(&piece).map(|()| file))
                         .await
@@ -150,11 +146,11 @@ impl Replica {
     /// Periodically sends the replica's status to the source, which also keeps the link alive while
     /// the database loads. Send errors are ignored, since the receiving side detects a closed link.
     pub(super) async fn keep_reporting(&self, to: &Sender, source: &str) -> Infallible {
-        self.host.join.current().source = source.to_owned();
+        self.state.current().source = source.to_owned();
         loop {
             let kept_files = self.on_disk(|directory, _| directory.kept_files()).await;
-            self.host.join.current().kept_files = kept_files;
-            let _ = frames::send(to, [Frame::Report(self.host.join.replicas())]).await;
+            self.state.current().kept_files = kept_files;
+            let _ = frames::send(to, [Frame::Report(self.state.replicas())]).await;
             sleep(REPORT_INTERVAL).await;
         }
     }

@@ -1,7 +1,6 @@
 //! Connects a replica's node to one source after another, for as long as its data is of use.
 
 use std::convert::Infallible;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etch_cluster::State;
@@ -64,15 +63,15 @@ impl Replica {
     /// Measures the replica's lag as the duration of periodic linearizable reads. These reads also
     /// reveal a source that has stopped applying entries.
     async fn measure_lag(&self, member: &Member) -> Infallible {
-        let join = &self.host.join;
+        let state = &self.state;
         loop {
             let began = Instant::now();
-            join.lag.begin();
+            state.lag.begin();
             while member.linearize().await.is_err() || member.integrity().compared_at.is_none() {
                 sleep(POLL_INTERVAL).await;
             }
-            join.lag.end(began.elapsed());
-            join.current().failed_copies = None;
+            state.lag.end(began.elapsed());
+            state.current().failed_copies = None;
             member.lifecycle.set_published();
             sleep(REPORT_INTERVAL).await;
         }
@@ -99,9 +98,8 @@ impl Replica {
                     "its source has another --max-learners, or a much longer --heartbeat-interval";
                 return outdated(why.into());
             }
-            let join = &self.host.join;
-            join.source_quota.store(now.quota_bytes, Ordering::Relaxed);
-            join.source_needs_certificates.store(now.needs_certificates, Ordering::Relaxed);
+            self.state.current().source_quota = now.quota_bytes;
+            self.state.current().source_needs_certificates = now.needs_certificates;
             let source = connection.source;
             let began = Instant::now();
             let why = self.follow(member, connection).await;

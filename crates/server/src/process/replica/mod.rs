@@ -30,17 +30,19 @@ use self::connect::Connection;
 use self::directory::Directory;
 pub use self::directory::check_unused;
 use self::follow::Discard;
-use crate::process::host::{Host, Role, blocking};
-use crate::process::join_state::{Requests, random};
+use crate::process::host::{Driver, Host, blocking};
+use crate::process::replica_state::ReplicaState;
+use crate::process::state::random;
 
 /// The pause after refused credentials or a refused copy. Each attempt makes the source write log
 /// lines and hash a password.
 const REFUSED_PAUSE: Duration = Duration::from_secs(3);
 
-/// A server process that runs with `--replica-of`.
+/// The driver of a process that runs with `--replica-of`.
 pub struct Replica {
     /// Declared before `directory`, so that the member stops before the directory is unlocked.
     host: Host,
+    state: Arc<ReplicaState>,
     /// The member ID in response headers. It is random, and does not appear in the cluster's member
     /// list.
     id: u64,
@@ -68,25 +70,8 @@ impl Backoff {
     }
 }
 
-impl Role for Replica {
+impl Driver for Replica {
     const THREAD: &'static str = "replica";
-
-    fn new(host: Host, _: Requests) -> anyhow::Result<Self> {
-        let config = &host.join.config;
-        let log = &host.join.log;
-        let urls = config.replica_sources()?;
-        let id = host.join.current().instance;
-        Ok(Self {
-            id,
-            sources: RefCell::new(Sources::new(urls.len(), random())),
-            urls,
-            accepted_password: RefCell::default(),
-            client: etch_raft_transport::Client::new(etch_member::peers::dialer(config, log)?),
-            directory: Arc::new(Directory::open(Path::new(&config.data_dir))?),
-            offered: Cell::default(),
-            host,
-        })
-    }
 
     fn host(&self) -> &Host {
         &self.host
@@ -96,7 +81,7 @@ impl Role for Replica {
         self.set_upstream([]);
         let mut backoff = Backoff::default();
         loop {
-            self.host.join.lag.begin();
+            self.state.lag.begin();
             if let Err(error) = self.set_aside().await {
                 return format!("cannot empty {}: {error}", self.directory.path().display());
             }
@@ -117,13 +102,31 @@ impl Role for Replica {
 }
 
 impl Replica {
+    /// Creates the driver, and locks the directory of the replica.
+    pub fn new(host: Host, state: Arc<ReplicaState>) -> anyhow::Result<Self> {
+        let config = &state.process.config;
+        let urls = config.replica_sources()?;
+        let id = state.process.current().instance;
+        Ok(Self {
+            id,
+            sources: RefCell::new(Sources::new(urls.len(), random())),
+            urls,
+            accepted_password: RefCell::default(),
+            client: etch_raft_transport::Client::new(state.process.tls.dialer.clone()),
+            directory: Arc::new(Directory::open(Path::new(&config.data_dir))?),
+            offered: Cell::default(),
+            host,
+            state,
+        })
+    }
+
     /// Runs `work` with the replica's directory on a blocking thread.
     async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Directory, &Logger) -> T + Send + 'static,
     ) -> T {
         let directory = Arc::clone(&self.directory);
-        let log = self.host.join.log.clone();
+        let log = self.state.process.log.clone();
         blocking(move || work(&directory, &log)).await
     }
 
@@ -148,18 +151,18 @@ impl Replica {
     /// Copies the source's database and serves from the copy until it must be discarded. Returns
     /// how long to wait before copying again.
     async fn use_copy(&self, mut connection: Connection) -> Result<Duration, Fatal> {
-        let join = &self.host.join;
+        let state = &self.state;
         let source = connection.source;
         let mut has_begun = false;
 
         let mut activity = format!("copies the database of {}", self.urls[source]);
-        if let Some(failed) = &join.current().failed_copies {
+        if let Some(failed) = &state.current().failed_copies {
             activity = format!("{activity}; {failed}");
         }
         self.report(State::Joining, activity, false);
         let served = match self.copy(&mut connection, &mut has_begun).await {
             Ok(member) => {
-                join.current().has_withdrawn = false;
+                state.current().has_withdrawn = false;
                 let began = Instant::now();
                 let discard = self.serve(&member, connection).await;
                 if let Some(fatal @ Fatal::Panicked(_)) = self.host.fatal() {
@@ -177,7 +180,7 @@ impl Replica {
                     return Ok(REFUSED_PAUSE);
                 }
                 log_warn!(
-                    join.log,
+                    state.process.log,
                     "a copy of the database has failed",
                     "source" => self.urls[source],
                     "error" => why.to_string(),
@@ -191,16 +194,16 @@ impl Replica {
 
     /// Stops the node, and keeps its database file if that may have writes which the cluster lacks.
     async fn discard(&self, member: Arc<Member>, discard: Discard) {
-        let join = &self.host.join;
+        let state = &self.state;
         let is_withdrawn = matches!(discard, Discard::Withdrawn(_));
         let (Discard::Unusable(why) | Discard::Withdrawn(why)) = discard;
-        log_warn!(join.log, "discarding the replica's data", "reason" => why);
+        log_warn!(state.process.log, "discarding the replica's data", "reason" => why);
         if !member.lifecycle.progress().is_published {
             self.count_failed_copy(why.clone());
         }
-        join.current().has_withdrawn = is_withdrawn;
+        state.current().has_withdrawn = is_withdrawn;
         self.report(State::Joining, why, false);
-        join.lag.begin();
+        state.lag.begin();
         // Halt instead of stopping gracefully: running calls cannot finish without a source, and
         // the data may be wrong.
         member.lifecycle.halt();
@@ -214,12 +217,12 @@ impl Replica {
             self.on_disk(previous::keep).await
         };
         if let Err(error) = kept.await {
-            log_error!(join.log, "cannot keep the replica's data as a snapshot file", "error" => error.to_string());
+            log_error!(state.process.log, "cannot keep the replica's data as a snapshot file", "error" => error.to_string());
         }
     }
 
     fn count_failed_copy(&self, error: String) {
-        let mut current = self.host.join.current();
+        let mut current = self.state.current();
         let failed = current.failed_copies.get_or_insert_default();
         failed.count += 1;
         failed.error = error;
@@ -227,9 +230,9 @@ impl Replica {
 
     fn report(&self, state: State, reason: String, is_ready: bool) {
         if !is_ready {
-            self.host.join.current().source.clear();
+            self.state.current().source.clear();
         }
-        self.host.join.set_report(Report {
+        self.state.process.set_report(Report {
             state,
             reason: Some(reason),
             is_ready,
@@ -240,7 +243,6 @@ impl Replica {
     /// Publishes the replicas on which this one depends, so that they do not choose it as their source.
     fn set_upstream(&self, ids: impl IntoIterator<Item = u64>) {
         const IDS_MAX: usize = 256;
-        self.host.join.current().upstream =
-            ids.into_iter().take(IDS_MAX).chain([self.id]).collect();
+        self.state.current().upstream = ids.into_iter().take(IDS_MAX).chain([self.id]).collect();
     }
 }

@@ -1,4 +1,8 @@
-//! TLS for clients and peers from the flags, with etcd's log lines.
+//! Loads the TLS files of a process, with etcd's log lines.
+//!
+//! The files are loaded once, at the start of the process, where an unusable file is an error. From
+//! then on they are reloaded when they change, and the last usable contents stay in use. So a member
+//! can start while its key and its certificate are being replaced.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,22 +10,28 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use etch_config::tls::{event_logger, options, peer_options, warn_of_checks};
 use etch_config::{Config, Tls, Url};
+use etch_member::peers::{MemberDialer, dialer};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
 use etch_tls::{Acceptor, Options, self_signed};
 
-/// The TLS acceptors for clients and for peers, where configured.
-#[derive(Debug)]
-pub struct TlsAcceptors {
-    /// The TLS acceptor for connections from clients.
+/// The certificates and keys for the ports, and for the connections to other members.
+pub struct TlsFiles {
+    /// The TLS acceptor for connections from clients, if a port uses it.
     pub client: Option<Arc<Acceptor>>,
-    /// The TLS acceptor for connections from other members.
+    /// The TLS acceptor for connections from other members, if a port uses it.
     pub peer: Option<Arc<Acceptor>>,
+    /// Opens the connections to other members.
+    pub dialer: Arc<MemberDialer>,
+    /// Whether the operator has declared that no user has a certificate that the peer port accepts,
+    /// with a list of allowed names or with `--replica-feed=any-peer`.
+    pub trusts_all_peers: bool,
 }
 
-impl TlsAcceptors {
+impl TlsFiles {
     /// Loads the certificate files, or generates them for auto TLS.
-    pub fn new(config: &Config, log: &Logger) -> anyhow::Result<TlsAcceptors> {
+    pub fn load(config: &Config, log: &Logger) -> anyhow::Result<Self> {
+        let dialer = dialer(config, log)?;
         etch_tls::check_ciphers(&config.cipher_suites)?;
         warn_of_checks(config, log);
         let urls = |lists: &[&Vec<Url>]| -> Vec<String> {
@@ -37,10 +47,28 @@ impl TlsAcceptors {
         let is_used = config.client_side_urls().any(Url::is_tls);
         let of_peers = Options { prefers_http1: true, ..peer_options(config)? };
         let of_clients = options(&config.client_tls, config)?;
-        Ok(TlsAcceptors {
-            peer: side("peer", &config.peer_tls, of_peers, &peer, true, config, log)?,
+        let peer = side("peer", &config.peer_tls, of_peers, &peer, true, config, log)?;
+        let allowed = &config.peer_tls.options;
+        let checks_names = !allowed.allowed_cns.is_empty() || !allowed.allowed_hostnames.is_empty();
+        Ok(Self {
+            peer: peer.filter(|_| config.listen_peer_urls.iter().any(Url::is_tls)),
             client: side("client", &config.client_tls, of_clients, &client, is_used, config, log)?,
+            dialer,
+            trusts_all_peers: checks_names || config.replica_feed == "any-peer",
         })
+    }
+
+    /// Returns the acceptors that ports use.
+    pub fn acceptors(&self) -> impl Iterator<Item = &Arc<Acceptor>> {
+        self.peer.iter().chain(&self.client)
+    }
+
+    /// Whether a verified peer may be a user, because the peer ports and the client ports trust the
+    /// same CA. A certificate is then not enough for `cluster init` or `cluster recover`.
+    pub fn may_admit_users(&self) -> bool {
+        let both = self.peer.as_ref().zip(self.client.as_ref());
+        !self.trusts_all_peers
+            && both.is_some_and(|(peers, clients)| peers.shares_authority_with(clients))
     }
 }
 
