@@ -52,14 +52,6 @@ impl Listener {
         Ok(Self { socket: Bound::Unix(UnixSocket::bind(path)?), port })
     }
 
-    /// Accepts a pending connection, if there is one. The returned socket is blocking.
-    pub fn try_accept(&self) -> io::Result<Socket> {
-        match &self.socket {
-            Bound::Tcp(socket) => Ok(Socket::Tcp(socket.accept()?.0)),
-            Bound::Unix(socket) => Ok(Socket::Unix(socket.listener()?.accept()?.0)),
-        }
-    }
-
     /// Returns the listener's URL, with a plaintext scheme if the port accepts plaintext.
     pub fn url(&self) -> String {
         let scheme = if matches!(self.socket, Bound::Unix(_)) { "unix" } else { "http" };
@@ -145,22 +137,31 @@ pub fn prepare(
     })
 }
 
-/// Like [`prepare`], on the caller's runtime and without a member. It waits for file descriptors if there are none.
-pub async fn serve(
+/// Accepts on the caller's runtime while no member serves these ports. Returns a future that accepts
+/// until `clients` closes the ports, and the connections that it has accepted. The future waits for
+/// file descriptors if there are none.
+pub fn without_member(
     listeners: Vec<Arc<Listener>>,
-    threads: Arc<NetThreads>,
     log: Logger,
     clients: Arc<Clients>,
-) {
-    loop {
-        match register(&listeners) {
-            Ok(sockets) => return accept_on(sockets, threads, log, clients).await,
-            Err(error) => log_warn!(log, "cannot listen", "error" => error.to_string()),
+) -> (impl Future<Output = ()>, mpsc::UnboundedReceiver<Accepted>) {
+    let (sender, accepted) = mpsc::unbounded_channel();
+    let handle = NetThreadHandle { sender, connections: Arc::default() };
+    // A process without a member is reported as unhealthy anyway, so its watchdog is not read.
+    let watchdog = Watchdog::default();
+    let threads = Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle, watchdog });
+    let accepting = async move {
+        loop {
+            match register(&listeners) {
+                Ok(sockets) => return accept_on(sockets, threads, log, clients).await,
+                Err(error) => log_warn!(log, "cannot listen", "error" => error.to_string()),
+            }
+            if tokio::time::timeout(REGISTER_ERROR_BACKOFF, clients.ports_close()).await.is_ok() {
+                return;
+            }
         }
-        if tokio::time::timeout(REGISTER_ERROR_BACKOFF, clients.ports_close()).await.is_ok() {
-            return;
-        }
-    }
+    };
+    (accepting, accepted)
 }
 
 /// Registers the sockets with the current runtime.

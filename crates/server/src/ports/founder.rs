@@ -54,7 +54,7 @@ pub fn check_not_called(
         ready(None)
     };
     let wait = async { tokio::time::timeout(time, called.notified()).await.ok() };
-    early::serve_during(wait, listeners, handler)?;
+    early::serve_during(wait, listeners, log, handler)?;
     let Some(caller) = found.take() else { return Ok(()) };
     Err(anyhow!(
         "member {:x} has already been bootstrapped: {caller} has it in cluster {:x}, and its data is not in {}. \

@@ -19,10 +19,9 @@ use etch_rpc::{
 use etch_transcode::{Http1Limits, serve_http1};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::accept::{self, Accepted, Listener, NetThreadHandle, NetThreads, Slot};
+use super::accept::{self, Accepted, Listener, Slot};
 use super::connection::{Established, Opener, either};
 use super::failover::{Dismissal, Failover};
 use super::peer_http::read_body;
@@ -78,15 +77,9 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
     let mut member_ports = process.member_ports.subscribe();
     let mut connections = JoinSet::new();
     while member_ports.wait_for(|served| *served < ports).await.is_ok() {
-        let (sender, mut accepted) = mpsc::unbounded_channel();
         let clients = Clients::new(StopLimits::default());
-        let handle = NetThreadHandle { sender, connections: Arc::default() };
-        // A waiting process is reported as unhealthy anyway, so its watchdog is not read.
-        let watchdog = crate::watchdog::Watchdog::default();
-        let threads =
-            Arc::new(NetThreads { clients: vec![handle.clone()], peers: handle, watchdog });
-        let log = process.log.clone();
-        let accepting = accept::serve(listeners.clone(), threads, log, Arc::clone(&clients));
+        let (accepting, mut accepted) =
+            accept::without_member(listeners.clone(), process.log.clone(), Arc::clone(&clients));
         let serving = async {
             while let Some(accepted) = accepted.recv().await {
                 while connections.try_join_next().is_some() {}
