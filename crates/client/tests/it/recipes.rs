@@ -139,6 +139,13 @@ fn barriers_hold_and_let_go() {
             let client = client.clone();
             async move { Barrier::new(&client, "b").wait().await }
         });
+        // A waiter that is blocked has a watch. Only the release ends that watch.
+        until("the waiter watches the barrier", || async {
+            let page = client.metrics(&server.endpoint).await.expect("metrics");
+            assert!(!waiting.is_finished(), "the waiter has passed a closed barrier");
+            page.lines().any(|line| line == "etcd_debugging_mvcc_watcher_total 1")
+        })
+        .await;
         barrier.release().await.expect("released");
         waiting.await.expect("the task").expect("open");
 
