@@ -1,6 +1,6 @@
 package api
 
-// A range with keys_only returns the leases of its keys, as in etcd 3.5 and 3.6. etcd 3.7.5 omits them (22209).
+// A range with keys_only returns the leases of its keys, as in etcd 3.5 and 3.6. etcd 3.7.5 omits them (etcd issue 22209).
 
 import (
 	"fmt"

@@ -16,7 +16,7 @@ import (
 	"etch.test/interop/harness"
 )
 
-// TestDowngradeIsAgreedOn prepares three members for an older release, and takes that back (17361, 17752, 19439).
+// TestDowngradeIsAgreedOn prepares three members for an older release, and takes that back (etcd issues 17361, 17752, 19439).
 func TestDowngradeIsAgreedOn(t *testing.T) {
 	t.Parallel()
 	likeEtcd(t, func(c *changing) {
@@ -65,7 +65,7 @@ func TestDowngradeIsAgreedOn(t *testing.T) {
 }
 
 // TestFalsifiedMember: each of the three checks finds the member whose keys are not those of the others, and no other one
-// (15548).
+// (etcd issue 15548).
 func TestFalsifiedMember(t *testing.T) {
 	t.Parallel()
 	for _, programs := range harness.PlusNightly([][]string{{"etch", "etch", "etch"}}, []string{"etcd", "etch", "etch"}, []string{"etch", "etcd", "etcd"}) {
@@ -110,7 +110,7 @@ func TestFalsifiedMember(t *testing.T) {
 }
 
 // TestUsersOnEveryMember: a token of one member is good at all of them at once, and so is the loss of a permission. Root
-// may promote at a follower, too (7012, 13134, 14070, 20757).
+// may promote at a follower, too (etcd issues 7012, 13134, 14070, 20757).
 func TestUsersOnEveryMember(t *testing.T) {
 	t.Parallel()
 	private, public, _ := harness.KeyFiles(t, "ES256")

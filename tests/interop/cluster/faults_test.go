@@ -34,7 +34,7 @@ func undisturbed(l *harness.Traffic, t testing.TB, what string) {
 }
 
 // TestWrongToken has one of three founders with another cluster token: it is another cluster's member to the others
-// (11562, 6181, 13462).
+// (etcd issues 11562, 6181, 13462).
 func TestWrongToken(t *testing.T) {
 	t.Parallel()
 	c := harness.NewCluster(t, []string{"etch", "etch", "etch"})
@@ -160,7 +160,7 @@ func TestWatchesOutliveLeader(t *testing.T) {
 	}
 }
 
-// TestGarbageOnPeerPort sends what is no peer's to all peer ports (22146, 22147).
+// TestGarbageOnPeerPort sends what is no peer's to all peer ports (etcd issues 22146, 22147).
 func TestGarbageOnPeerPort(t *testing.T) {
 	t.Parallel()
 	c := harness.RunCluster(t, []string{"etch", "etch", "etch"})

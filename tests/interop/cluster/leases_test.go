@@ -25,7 +25,7 @@ func teams() [][]string {
 // seconds have gone by since then.
 func seconds(since time.Time) int64 { return int64(time.Since(since).Seconds()) }
 
-// TestLeasesOnEveryMember asks each member for the leases of the others, also after a change of leader (17705).
+// TestLeasesOnEveryMember asks each member for the leases of the others, also after a change of leader (etcd issue 17705).
 func TestLeasesOnEveryMember(t *testing.T) {
 	t.Parallel()
 	for _, programs := range teams() {

@@ -194,7 +194,7 @@ func differingLines(theirs, ours []string) (out string) {
 	return out
 }
 
-// TestMembersChange makes each change that there is, also those that are refused, and with one member down (10114, 10738).
+// TestMembersChange makes each change that there is, also those that are refused, and with one member down (etcd issues 10114, 10738).
 func TestMembersChange(t *testing.T) {
 	t.Parallel()
 	likeEtcd(t, func(c *changing) {
@@ -276,7 +276,7 @@ func (c *changing) removedSays(i int) {
 	}
 }
 
-// TestLeaderIsRemoved removes the leader, asked of itself and of another, until one member is left (21966).
+// TestLeaderIsRemoved removes the leader, asked of itself and of another, until one member is left (etcd issue 21966).
 func TestLeaderIsRemoved(t *testing.T) {
 	t.Parallel()
 	likeEtcd(t, func(c *changing) {
@@ -301,7 +301,7 @@ func TestLeaderIsRemoved(t *testing.T) {
 	})
 }
 
-// TestMemberUpdateRefusesBadURLs: an etcd takes them and panics (9173).
+// TestMemberUpdateRefusesBadURLs: an etcd takes them and panics (etcd issue 9173).
 func TestMemberUpdateRefusesBadURLs(t *testing.T) {
 	t.Parallel()
 	c := harness.RunCluster(t, []string{"etch", "etch"})

@@ -102,7 +102,7 @@ func TestLinesOfAnElection(t *testing.T) {
 	}
 }
 
-// TestVersionIsDecidedWhenReady: Patroni reads the first answer of /version as numbers (9007).
+// TestVersionIsDecidedWhenReady: Patroni reads the first answer of /version as numbers (etcd issue 9007).
 func TestVersionIsDecidedWhenReady(t *testing.T) {
 	t.Parallel()
 	began := time.Now()

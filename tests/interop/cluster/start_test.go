@@ -282,7 +282,7 @@ func TestStartWithoutDisk(t *testing.T) {
 	}
 }
 
-// TestStartRemoved: a member that was removed while it was away learns so, and ends (7512).
+// TestStartRemoved: a member that was removed while it was away learns so, and ends (etcd issue 7512).
 func TestStartRemoved(t *testing.T) {
 	t.Parallel()
 	for name, mix := range mixes() {
@@ -336,7 +336,7 @@ func TestStartRestored(t *testing.T) {
 }
 
 // TestStartRefused compares how etcd and etch refuse to start: etch says what
-// etcd says, and may add to it (13757, 5244).
+// etcd says, and may add to it (etcd issues 13757, 5244).
 func TestStartRefused(t *testing.T) {
 	t.Parallel()
 	running := harness.StartServer(t, "etcd")

@@ -67,7 +67,7 @@ func rank(q *pb.RangeRequest, a, b *mvccpb.KeyValue) int {
 	return bytes.Compare(a.Key, b.Key)
 }
 
-// OmitLeases removes the leases that etcd 3.7.5 omits from a keys-only response (22209). TestKeysOnlyHasLeases compares
+// OmitLeases removes the leases that etcd 3.7.5 omits from a keys-only response (etcd issue 22209). TestKeysOnlyHasLeases compares
 // them with etcd 3.5 and 3.6.
 func OmitLeases(q *pb.RangeRequest, r *pb.RangeResponse) {
 	if q.KeysOnly && q.SortTarget != pb.RangeRequest_VALUE {

@@ -52,7 +52,7 @@ func TestStartCutsATornWrite(t *testing.T) {
 	})
 }
 
-// TestStartChecksItsOwnMemberRecord: a promotion that the database of etcd 3.5 lacks is corrected (19557). A removal
+// TestStartChecksItsOwnMemberRecord: a promotion that the database of etcd 3.5 lacks is corrected (etcd issue 19557). A removal
 // ends the start.
 func TestStartChecksItsOwnMemberRecord(t *testing.T) {
 	t.Parallel()

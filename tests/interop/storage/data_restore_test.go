@@ -17,7 +17,7 @@ import (
 	"etch.test/interop/harness"
 )
 
-// TestRestoredFromDifferentData (9630, 9096). etcd alone does not notice.
+// TestRestoredFromDifferentData (etcd issues 9630, 9096). etcd alone does not notice.
 func TestRestoredFromDifferentData(t *testing.T) {
 	t.Parallel()
 	old := harness.OldEtcd(t, "3.5")

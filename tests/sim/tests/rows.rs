@@ -207,7 +207,7 @@ fn events(responses: &[(u64, pb::WatchResponse)]) -> Vec<&Event> {
     responses.iter().flat_map(|(_, response)| &response.events).collect()
 }
 
-/// A lease with a negative id, and the keys that it holds, outlive a restart (12535, 14239).
+/// A lease with a negative id, and the keys that it holds, outlive a restart (etcd issues 12535, 14239).
 #[test]
 fn i14239_a_negative_lease_and_its_keys_survive_a_restart() {
     let mut m = Machine::new();
@@ -225,7 +225,7 @@ fn i14239_a_negative_lease_and_its_keys_survive_a_restart() {
 }
 
 /// A key written and deleted in one transaction looks the same from memory, from the file, and after a restart,
-/// to readers and to watchers (17195, 17228, 17247).
+/// to readers and to watchers (etcd issues 17195, 17228, 17247).
 #[test]
 fn i17228_one_key_twice_in_a_transaction_looks_the_same_from_everywhere() {
     let mut m = Machine::new();
@@ -265,7 +265,7 @@ fn i17228_one_key_twice_in_a_transaction_looks_the_same_from_everywhere() {
 }
 
 /// A watch that resumes after its stream breaks delivers each event once, even if it broke during
-/// catch-up (15248).
+/// catch-up (etcd issue 15248).
 #[test]
 fn i15248_a_stream_that_breaks_again_and_again_brings_each_event_once() {
     let mut m = Machine::new();
@@ -333,7 +333,7 @@ impl HistorySource for Busy {
 }
 
 /// A put between polling the event queue and reading the history appears in both. A watcher that is
-/// catching up must get it only once (15248).
+/// catching up must get it only once (etcd issue 15248).
 #[test]
 fn i15248_what_comes_while_a_watcher_joins_comes_once() {
     for changes in 1..4 {
@@ -367,7 +367,7 @@ fn key(event: &Event) -> (i64, Bytes) {
     (kv.mod_revision, kv.key.clone())
 }
 
-/// A watch that is refused leaves the one with id 0 alone (14562).
+/// A watch that is refused leaves the one with id 0 alone (etcd issue 14562).
 #[test]
 fn i14562_a_refused_watch_does_not_end_another() {
     let mut m = Machine::new();
@@ -387,7 +387,7 @@ fn i14562_a_refused_watch_does_not_end_another() {
 }
 
 /// A transaction whose events do not fit into a response comes whole, or in parts that say that more follows
-/// (9291, 19441).
+/// (etcd issues 9291, 19441).
 #[test]
 fn i9291_a_large_revision_is_whole_or_in_fragments() {
     for fragment in [false, true] {
@@ -407,7 +407,7 @@ fn i9291_a_large_revision_is_whole_or_in_fragments() {
     }
 }
 
-/// A progress request on an idle watch is answered with the newest revision (17557, 20242).
+/// A progress request on an idle watch is answered with the newest revision (etcd issues 17557, 20242).
 #[test]
 fn i17557_progress_of_a_quiet_watch() {
     let mut m = Machine::new();
@@ -425,7 +425,7 @@ fn i17557_progress_of_a_quiet_watch() {
     assert_eq!(told, [6]);
 }
 
-/// A lock: the key is there as long as its owner's lease, and no client holds it by a lease that ended (11456, 9921).
+/// A lock: the key is there as long as its owner's lease, and no client holds it by a lease that ended (etcd issues 11456, 9921).
 #[test]
 fn i11456_no_lock_by_a_lease_that_ended() {
     let lock = |lease: i64| pb::TxnRequest {
@@ -459,7 +459,7 @@ fn i11456_no_lock_by_a_lease_that_ended() {
 }
 
 /// Renews at each stage of a lease's life. A renewal succeeds only if the lease exists and has not
-/// expired (13932, 14758, 20590).
+/// expired (etcd issues 13932, 14758, 20590).
 #[test]
 fn i20590_renewals_at_every_step_of_a_lease() {
     let mut m = Machine::new();
@@ -483,7 +483,7 @@ fn i20590_renewals_at_every_step_of_a_lease() {
 }
 
 /// Restarts after each step of a compaction. Retained revisions survive, including a deletion at
-/// the compacted revision, and compacted revisions stay unreadable (18089, 19179).
+/// the compacted revision, and compacted revisions stay unreadable (etcd issues 18089, 19179).
 #[test]
 fn i19179_a_compaction_cut_short_keeps_what_it_keeps() {
     for steps in 0..40 {
@@ -514,7 +514,7 @@ fn i19179_a_compaction_cut_short_keeps_what_it_keeps() {
     }
 }
 
-/// A transaction that is refused leaves nothing behind, wherever in it the reason lies (18679, 18667).
+/// A transaction that is refused leaves nothing behind, wherever in it the reason lies (etcd issues 18679, 18667).
 #[test]
 fn i18679_a_refused_transaction_leaves_no_trace() {
     let mut m = Machine::new();

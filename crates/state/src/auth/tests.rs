@@ -359,7 +359,7 @@ fn ghsa_xg4h_a_watch_from_a_key_needs_all_that_follow() {
     assert!(denied(&view.check_watch(who("bob"), b"", b"\0")));
 }
 
-/// 11651: what was applied is not applied again.
+/// etcd issue 11651: what was applied is not applied again.
 #[test]
 fn i11651_a_restart_brings_the_same_users_at_the_same_revision() {
     let mut world = World::enabled();
@@ -378,7 +378,7 @@ fn i11651_a_restart_brings_the_same_users_at_the_same_revision() {
     assert!(denied(&world.by("bob", K::Put, &put("a"))));
 }
 
-/// 14355: permissions are loaded at a start that has no entry to replay.
+/// etcd issue 14355: permissions are loaded at a start that has no entry to replay.
 #[test]
 fn i14355_permissions_are_there_after_a_restart() {
     let mut world = World::enabled();
@@ -393,7 +393,7 @@ fn i14355_permissions_are_there_after_a_restart() {
     assert!(denied(&view.check_read(who, b"b", b"")));
 }
 
-/// 15814: listing a lease's keys needs the permission to read all of them.
+/// etcd issue 15814: listing a lease's keys needs the permission to read all of them.
 #[test]
 fn i15814_the_keys_of_a_lease_are_seen_by_those_who_may_read_them() {
     let mut world = World::enabled();
@@ -414,7 +414,7 @@ fn i15814_the_keys_of_a_lease_are_seen_by_those_who_may_read_them() {
     }
 }
 
-/// 14571: an installed snapshot replaces the permissions too.
+/// etcd issue 14571: an installed snapshot replaces the permissions too.
 #[test]
 fn i14571_permissions_are_those_of_the_snapshot() {
     let mut world = World::enabled();

@@ -203,7 +203,7 @@ fn i9888_checkpoints_carry_the_remaining_time_to_the_next_leader() {
     assert_eq!(lessor.renew(1, 600_000), Ok(1000));
 }
 
-/// A checkpoint counts for all later leaders. A former leader makes none (14087).
+/// A checkpoint counts for all later leaders. A former leader makes none (etcd issue 14087).
 #[test]
 fn i13508_each_later_leader_knows_what_is_left() {
     let config = LessorConfig { checkpoint_interval_ms: Some(300_000), ..Default::default() };

@@ -62,7 +62,7 @@ impl World {
 
 /// While the leader is paused, a new leader is elected and resets the lease's TTL. The old leader
 /// resumes and gets a keep-alive before it learns of the election. If it answered locally, the
-/// lease would expire early (12528).
+/// lease would expire early (etcd issue 12528).
 #[test]
 fn i12528_a_leader_that_was_replaced_while_it_stood_still_renews_nothing() {
     let mut world = quiet();
@@ -101,7 +101,7 @@ fn i12528_a_leader_that_was_replaced_while_it_stood_still_renews_nothing() {
 }
 
 /// One of five is down: a member is added and gets its vote, one that is up is removed, and then the leader. Each time a
-/// majority is there, before the change and after it (10114, 10738).
+/// majority is there, before the change and after it (etcd issues 10114, 10738).
 #[test]
 fn i10114_members_change_while_one_of_five_is_down() {
     let mut world = World::new(Options { members: Some(5), ..quiet_options() });
