@@ -190,12 +190,16 @@ func TestSignedTokensByCertificate(t *testing.T) {
 func TestTokenOptions(t *testing.T) {
 	t.Parallel()
 	_, public, _ := harness.KeyFiles(t, "RS256")
-	for _, option := range []string{"nonsense", "jwt", "jwt,sign-method=none", "jwt,sign-method=RS256", "jwt,sign-method=RS256,pub-key=/nowhere", "jwt,sign-method=ES256,pub-key=" + public, "jwt,x"} {
-		s := harness.NewServer(t, "etch", "--auth-token="+option)
-		s.Launch(t)
-		if code := s.AwaitExit(t); code == 0 {
-			t.Errorf("--auth-token=%s is taken", option)
-		}
+	for option, message := range map[string]string{
+		"nonsense":                               "auth: invalid auth options",
+		"jwt,x":                                  "auth: invalid auth options",
+		"jwt":                                    "auth: invalid auth signature method",
+		"jwt,sign-method=none":                   "auth: invalid auth signature method",
+		"jwt,sign-method=RS256":                  "auth: missing key data",
+		"jwt,sign-method=RS256,pub-key=/nowhere": "pub-key: /nowhere: No such file or directory",
+		"jwt,sign-method=ES256,pub-key=" + public: "the public key is refused",
+	} {
+		harness.EndsWith(t, harness.NewServer(t, "etch", "--auth-token="+option), message)
 	}
 	// With a public key alone nobody logs in, and tokens of others are good.
 	s := harness.StartServer(t, "etch", "--auth-token=jwt,sign-method=RS256,pub-key="+public, "--bcrypt-cost=4")
