@@ -119,8 +119,10 @@ func checkSecureConnection(t *testing.T, language string, command exampleCommand
 		logins["SHOP_USER=shop-web SHOP_PASSWORD=secret"] = false
 		logins["SHOP_USER=shop-web SHOP_PASSWORD=wrong"] = true
 	}
+	// The command has real paths. They are in a script, because Run would move those below /var into the workstation.
+	harness.File(t, filepath.Join(s.Dir, "bin"), "example", "'"+strings.Join(command("secure", s.Port("2379")), "' '")+"'\n")
 	for login, isRefused := range logins {
-		printed, failed := s.Run(harness.Workstation, login+" "+strings.Join(command("secure", s.Port("2379")), " "))
+		printed, failed := s.Run(harness.Workstation, login+" bash example")
 		if failed != isRefused || isRefused && !strings.Contains(printed, "authentication failed") {
 			t.Errorf("with %q (failed: %t):\n%s", login, failed, printed)
 		}
