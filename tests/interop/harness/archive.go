@@ -173,23 +173,30 @@ type ArchivedTimeline struct {
 	Trial            *struct{ Failure string }
 }
 
-// Await waits until the newest timeline is as wanted, and returns all timelines.
-func (a Archive) Await(t testing.TB, what string, wanted func(ArchivedTimeline) bool) []ArchivedTimeline {
+// Has returns all timelines, and an error unless the newest timeline is as wanted.
+func (a Archive) Has(t testing.TB, wanted func(ArchivedTimeline) bool) ([]ArchivedTimeline, error) {
 	t.Helper()
 	var list struct{ Timelines []ArchivedTimeline }
-	Until(t, what, func() error {
-		out, err := a.Try(t, "list", "-w", "json")
-		list.Timelines = nil
-		if err == nil {
-			Fine(t, json.Unmarshal([]byte(out), &list))
-			if n := len(list.Timelines); n > 0 && wanted(list.Timelines[n-1]) {
-				return nil
-			}
+	out, err := a.Try(t, "list", "-w", "json")
+	if err == nil {
+		Fine(t, json.Unmarshal([]byte(out), &list))
+		if n := len(list.Timelines); n > 0 && wanted(list.Timelines[n-1]) {
+			return list.Timelines, nil
 		}
-		time.Sleep(100 * time.Millisecond)
-		return fmt.Errorf("the archive has %s", out)
+	}
+	return nil, fmt.Errorf("the archive has %s", out)
+}
+
+// Await waits until the newest timeline is as wanted, and returns all timelines.
+func (a Archive) Await(t testing.TB, what string, wanted func(ArchivedTimeline) bool) (all []ArchivedTimeline) {
+	t.Helper()
+	Until(t, what, func() (err error) {
+		if all, err = a.Has(t, wanted); err != nil {
+			time.Sleep(100 * time.Millisecond)
+		}
+		return err
 	})
-	return list.Timelines
+	return all
 }
 
 // Reaches waits until a revision can be restored from the newest timeline.

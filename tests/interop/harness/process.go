@@ -20,6 +20,15 @@ func (s *Server) OwnMemory(t testing.TB) int {
 	return s.ProcValue(t, "status", "RssAnon") >> 10
 }
 
+// CPUTime returns the time that the process has run in user and kernel mode.
+func (s *Server) CPUTime(t testing.TB) time.Duration {
+	const tick = 10 * time.Millisecond
+	stat := string(OK[[]byte](t)(os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.Cmd.Process.Pid))))
+	// utime and stime are the 12th and 13th field after the program's name, which may contain spaces.
+	fields := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:])
+	return time.Duration(OK[int](t)(strconv.Atoi(fields[11]))+OK[int](t)(strconv.Atoi(fields[12]))) * tick
+}
+
 // TestingEtcd says that etcd stands in for etch, to prove the tests themselves.
 func TestingEtcd() bool { return Programs["etch"] == Programs["etcd"] }
 

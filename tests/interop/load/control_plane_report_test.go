@@ -11,7 +11,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -125,15 +124,6 @@ func (p *controlPlane) storeMetric(t testing.TB, name string) float64 {
 	return (&harness.Server{Program: p.store.Program, Port: p.metricsPort}).MetricSum(t, name)
 }
 
-// cpuTime returns the time that the process has run in user and kernel mode.
-func cpuTime(s *harness.Server, t testing.TB) time.Duration {
-	const tick = 10 * time.Millisecond
-	stat := string(harness.OK[[]byte](t)(os.ReadFile(fmt.Sprintf("/proc/%d/stat", s.Cmd.Process.Pid))))
-	// utime and stime are the 12th and 13th field after the program's name, which may contain spaces.
-	fields := strings.Fields(stat[strings.LastIndexByte(stat, ')')+1:])
-	return time.Duration(harness.OK[int](t)(strconv.Atoi(fields[11]))+harness.OK[int](t)(strconv.Atoi(fields[12]))) * tick
-}
-
 // deviceWrites returns the bytes and the write requests that the device of a directory has received from all processes.
 // It returns zeros for a file system without a single device.
 func deviceWrites(t testing.TB, dir string) (bytes, requests int) {
@@ -158,13 +148,13 @@ func (p *controlPlane) measure(t testing.TB, phase string, work func()) apiMetri
 	p.peakAnonymousKiB = 0
 	p.peakResidentKiB = 0
 	machineBefore := sampleCPU(t)
-	cpuBefore := cpuTime(p.store, t)
+	cpuBefore := p.store.CPUTime(t)
 	writtenBefore, _ := deviceWrites(t, p.store.Dir)
 
 	work()
 
 	machine := sampleCPU(t)
-	cpu := cpuTime(p.store, t) - cpuBefore
+	cpu := p.store.CPUTime(t) - cpuBefore
 	written, _ := deviceWrites(t, p.store.Dir)
 	after := p.readAPIMetrics(t)
 	counted := apiMetrics{

@@ -67,7 +67,7 @@ func (f *fleet) measureOrdinaryDay(t *testing.T) (row ordinaryRow) {
 	}
 	cpu := func() (sum time.Duration) {
 		for _, s := range processes {
-			sum += cpuTime(s, t)
+			sum += s.CPUTime(t)
 		}
 		return sum
 	}
