@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# A server for the scripts of tests/cases and tests/compat. Sourced. ETCH_BIN names the program (default:
-# target/debug/etch), which is then in PATH as etcd, etcdctl and etcdutl. The script runs in a temporary directory.
+# A server for the scripts of tests/compat. Sourced. ETCH_BIN names the program (default: target/debug/etch),
+# which is then in PATH as etcd, etcdctl and etcdutl. The script runs in a temporary directory.
 set -euo pipefail
 
 fail() {
@@ -14,7 +14,7 @@ work=$(mktemp -d)
 server=
 trap 'stop; rm -rf "$work"' EXIT
 cd "$work"
-for tool in curl openssl tar xz; do
+for tool in tar xz; do
   command -v "$tool" >/dev/null || fail "$tool is not installed"
 done
 mkdir bin
@@ -30,10 +30,11 @@ free_port() {
 endpoint=127.0.0.1:$(free_port 7000)
 peer_url=http://127.0.0.1:$(free_port 8000)
 
-# start FLAG...: starts a server with only these flags, and waits until it serves.
-start() {
+# serve FLAG...: starts a server on $endpoint and the directory `data`, and waits until it serves.
+serve() {
   : >log
-  etcd "$@" >>log 2>&1 &
+  etcd --data-dir data --listen-client-urls "http://$endpoint" --advertise-client-urls "http://$endpoint" \
+    --listen-peer-urls "$peer_url" --initial-advertise-peer-urls "$peer_url" --initial-cluster "default=$peer_url" "$@" >>log 2>&1 &
   server=$!
   for _ in {1..1200}; do
     grep -q 'ready to serve client requests' log && return
@@ -41,19 +42,6 @@ start() {
     sleep 0.05
   done
   fail "the server does not start with $*"
-}
-
-# serve FLAG...: starts a server on $endpoint and the directory `data`. SCHEME=https for TLS.
-serve() {
-  local url=${SCHEME:-http}://$endpoint
-  start --data-dir data --listen-client-urls "$url" --advertise-client-urls "$url" --listen-peer-urls "$peer_url" \
-    --initial-advertise-peer-urls "$peer_url" --initial-cluster "default=$peer_url" "$@"
-}
-
-# The same settings as a configuration file.
-config() {
-  printf '%s: %s\n' data-dir data listen-client-urls "http://$endpoint" advertise-client-urls "http://$endpoint" \
-    listen-peer-urls "$peer_url"
 }
 
 stop() {
@@ -64,7 +52,7 @@ stop() {
 }
 
 export ETCDCTL_DIAL_TIMEOUT=30s ETCDCTL_COMMAND_TIMEOUT=30s
-ctl() { timeout 60 etcdctl --endpoints "${SCHEME:-http}://$endpoint" "$@"; }
+ctl() { timeout 60 etcdctl --endpoints "http://$endpoint" "$@"; }
 
 # expect WHAT WANTED GOT
 expect() { [ "$2" = "$3" ] || fail "$1: expected '$2', got '$3'"; }

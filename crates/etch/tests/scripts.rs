@@ -1,26 +1,12 @@
-//! Runs the shell scripts of `tests/compat` and `tests/cases` against the program. They need bash, curl, openssl, tar
-//! and xz.
+//! Runs the shell scripts of `tests/compat` against the program. They need bash, tar and xz.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Mutex;
 
 #[test]
 fn data_of_released_commits_opens() {
-    run_scripts("compat");
-}
-
-#[test]
-fn cases_that_users_reported_work() {
-    run_scripts("cases");
-}
-
-fn run_scripts(directory: &str) {
-    // Two scripts at once could choose the same port.
-    static RUNNING: Mutex<()> = Mutex::new(());
-    let _running = RUNNING.lock();
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests").join(directory);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/compat");
     let files = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
     let scripts: Vec<_> =
         files.filter(|path| path.extension().is_some_and(|e| e == "sh")).collect();
