@@ -1,6 +1,7 @@
 //! The server as a process: the limit of open files, SIGINT and SIGTERM, messages to systemd, and
 //! the exit status.
 
+use std::io::{self, IsTerminal as _, Write as _};
 use std::process::{self, ExitCode};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -55,6 +56,11 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     };
     if lifecycle.wait(Duration::MAX, |p| p.is_ready || p.is_halted).is_ready {
         let _ = notify::ready();
+        if let Some(hint) = hints::first_steps(args, env, io::stderr().is_terminal()) {
+            // The hint should follow the log lines of the start, which may still be queued.
+            log.flush();
+            let _ = writeln!(io::stderr(), "\n{hint}\n");
+        }
     }
     let mut end = lifecycle.wait_for_end();
     if end.is_err() && lifecycle.progress().has_lost_files {
