@@ -213,7 +213,7 @@ func TestTokenOptions(t *testing.T) {
 	}
 }
 
-// Go's client logs in again when its token is worth nothing any more (9629).
+// Go's client logs in again when its token is worth nothing any more (etcd issue 9629).
 func TestClientLogsInAgain(t *testing.T) {
 	t.Parallel()
 	private, public, _ := harness.KeyFiles(t, "ES256")
