@@ -139,7 +139,6 @@ mutants! {
     RepeatedBeforeApply "A proposal is repeated when an entry of a later term is committed, and not yet applied"
     RepeatedInOwnTerm "A proposal is repeated when an entry of its own term is applied"
     RepeatedAfterSnapshot "A proposal is repeated although an installed snapshot may contain it"
-    BoundForOldRelease "A proposal has a term although the leader or the source does not check terms"
 
     // Races between threads. Their names begin with `Race`, and each has a test in `tests/loom`.
     RaceCommandWithoutWakeUp "A queued command does not wake the node's thread"

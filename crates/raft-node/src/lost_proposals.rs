@@ -35,20 +35,19 @@
 //! them. This takes about one round trip. A request is not repeated at all once a later request has
 //! been applied, or has left without a term.
 //!
-//! # Other programs
+//! # A leader that runs etcd
 //!
 //! etcd's raft obeys rule 2, because it drops a message of an earlier term. It panics if it has to
 //! forward a message that has a term, but a bound proposal goes only to the leader of T, which knows
-//! no other leader in T. etch before 0.3.0 refuses a bound proposal. A wrong belief about the
-//! leader's program can thus cost a timeout, but never a second entry.
+//! no other leader in T.
 //!
 //! # What is not proposed again
 //!
 //! An unbound proposal can be committed in any term, so its caller waits for the request timeout if
-//! it is lost. A proposal is unbound if the leader or a replica's source does not check terms. A
-//! change of the membership is always unbound: the server has checked that the change keeps a
-//! quorum, and the leader's failure voids that check. A proposal that is lost while its leader stays
-//! in office also times out.
+//! it is lost. A replica's proposal is unbound if its source has named no term. A change of the
+//! membership is always unbound: the server has checked that the change keeps a quorum, and the
+//! leader's failure voids that check. A proposal that is lost while its leader stays in office also
+//! times out.
 
 use etch_mutant::mutant;
 use etch_state::State;
@@ -59,16 +58,15 @@ use crate::node::Node;
 use crate::parts::Origin;
 
 impl<T: Caller> Node<T> {
-    /// The term to which a proposal that leaves now can be bound. `None` if no leader is known, or if
-    /// the way to the leader's log has a program that does not check terms.
+    /// The term to which a proposal that leaves now can be bound. `None` without a connected leader.
     pub(crate) fn proposal_term(&self) -> Option<u64> {
-        let term = self.raft.term();
-        mutant!(BoundForOldRelease, return Some(term));
         // A replica's own term may be that of an earlier source.
         if let Some(follower) = &self.follower {
             return follower.proposal_term();
         }
-        (self.raft.is_leader() || self.connections.checks_terms(self.raft.leader())).then_some(term)
+        let leader = self.raft.leader();
+        let has_leader = self.raft.is_leader() || (leader != 0 && self.is_connected_to(leader));
+        has_leader.then_some(self.raft.term())
     }
 
     /// Whether another node's proposal that is bound to `term` may be appended or forwarded now.

@@ -240,9 +240,9 @@ impl<T: Caller> Node<T> {
     /// times of the connections decide which error a timeout gets.
     pub fn set_connected(&mut self, connected: Vec<Connection>) {
         self.connections.set(connected);
-        let is_recent = |id| id == self.config.id || self.connections.is_recent_etch(id);
-        let are_recent = self.state.members().iter().all(|member| is_recent(member.id));
-        self.view.set_only_recent_etch(are_recent);
+        let is_etch = |id| id == self.config.id || self.connections.is_etch(id);
+        let has_only_etch = self.state.members().iter().all(|member| is_etch(member.id));
+        self.view.set_only_etch(has_only_etch);
     }
 
     fn connected_since(&self, member: u64) -> Option<u64> {

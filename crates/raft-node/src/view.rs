@@ -49,7 +49,7 @@ pub struct View {
     disk_hangs: AtomicBool,
     learner: AtomicBool,
     observer: AtomicBool,
-    only_recent_etch: AtomicBool,
+    only_etch: AtomicBool,
     stopped: AtomicBool,
     is_replica: bool,
     source_heartbeat: Mutex<Option<Heartbeat>>,
@@ -184,16 +184,16 @@ impl View {
         self.observer.store(value, Ordering::Release);
     }
 
-    /// True if every member ran etch 0.3.0 or later when it was last seen. A replica relies on its source.
-    pub fn has_only_recent_etch(&self) -> bool {
+    /// True if every member ran etch when it was last seen. A replica relies on its source.
+    pub fn has_only_etch(&self) -> bool {
         match self.source_heartbeat() {
-            Some(heartbeat) => heartbeat.has_only_recent_etch,
-            None => self.only_recent_etch.load(Ordering::Acquire),
+            Some(heartbeat) => heartbeat.has_only_etch,
+            None => self.only_etch.load(Ordering::Acquire),
         }
     }
 
-    pub(crate) fn set_only_recent_etch(&self, value: bool) {
-        self.only_recent_etch.store(value, Ordering::Release);
+    pub(crate) fn set_only_etch(&self, value: bool) {
+        self.only_etch.store(value, Ordering::Release);
     }
 
     /// True on a read replica, which is not a cluster member.

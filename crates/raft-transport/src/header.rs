@@ -14,9 +14,8 @@ pub(crate) const MIN_VERSION: HeaderName = HeaderName::from_static("x-min-cluste
 pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
-/// In etch's requests and successful responses: this member accepts a `MsgProp` that has a term, and
-/// appends its entries only in that term.
-pub(crate) const CHECKS_TERMS: HeaderName = HeaderName::from_static("x-etch-checks-terms");
+/// In etch's requests and successful responses. It tells etch from etcd. Members of 0.7.0 look for this name.
+const ETCH: HeaderName = HeaderName::from_static("x-etch-checks-terms");
 /// In the requests and successful responses of a member that runs with `--avoid-leadership`.
 pub(crate) const AVOIDS_LEADERSHIP: HeaderName =
     HeaderName::from_static("x-etch-avoids-leadership");
@@ -48,16 +47,15 @@ pub(crate) fn own(settings: &Settings) -> HeaderMap {
 
 /// Adds etch's own headers to a request or a successful response.
 pub(crate) fn announce(settings: &Settings, headers: &mut HeaderMap) {
-    headers.insert(CHECKS_TERMS, HeaderValue::from_static("true"));
+    headers.insert(ETCH, HeaderValue::from_static("true"));
     if settings.avoids_leadership {
         headers.insert(AVOIDS_LEADERSHIP, HeaderValue::from_static("true"));
     }
 }
 
-/// Whether the sender of a request or response is known to check the terms of proposals. etcd does
-/// so without announcing it.
-pub(crate) fn checks_terms(headers: &HeaderMap) -> bool {
-    headers.contains_key(CHECKS_TERMS) || is_from_etcd(headers)
+/// Whether a request or a successful response is from etch.
+pub(crate) fn is_from_etch(headers: &HeaderMap) -> bool {
+    headers.contains_key(ETCH)
 }
 
 /// Whether a request is from etcd. It has Go's `User-Agent`, whereas no etch sends that header to a peer.

@@ -64,8 +64,8 @@ struct Channel {
 struct Attached {
     /// Distinguishes this stream from a replaced stream whose connection has not ended yet.
     serial: u64,
-    /// Whether the request for this stream shows that the peer checks the terms of proposals.
-    checks_terms: bool,
+    /// Whether the request for this stream is from etch.
+    is_etch: bool,
     /// Whether that request is from etcd.
     is_etcd: bool,
     channel: Channel,
@@ -127,8 +127,8 @@ pub(crate) struct Peer {
     active: Mutex<Option<Instant>>,
     /// The time of the peer's last response, in milliseconds since `created`.
     last_response: AtomicU64,
-    /// Whether the peer's last successful response announced that it checks the terms of proposals.
-    has_announced_terms: AtomicBool,
+    /// Whether the peer's last successful response came from etch.
+    has_answered_as_etch: AtomicBool,
     /// Whether the peer's latest stream request or response has announced `--avoid-leadership`.
     avoids_leadership: AtomicBool,
     /// Whether the `message` stream that we have opened to the peer is up.
@@ -147,7 +147,7 @@ impl Peer {
             active: Mutex::default(),
             last_response: AtomicU64::default(),
             avoids_leadership: AtomicBool::new(false),
-            has_announced_terms: AtomicBool::default(),
+            has_answered_as_etch: AtomicBool::default(),
             has_outbound_stream: AtomicBool::new(false),
             created: Instant::now(),
         }
@@ -221,7 +221,7 @@ impl Peer {
 
     /// Records what the headers of a successful response announce about the peer.
     pub(crate) fn record_announcements(&self, response: &HeaderMap) {
-        self.has_announced_terms.store(header::checks_terms(response), Relaxed);
+        self.has_answered_as_etch.store(header::is_from_etch(response), Relaxed);
         self.record_avoidance(response);
     }
 
@@ -233,18 +233,13 @@ impl Peer {
         self.avoids_leadership.load(Relaxed)
     }
 
-    /// Whether the process that would receive a proposal is known to check its term. Proposals
-    /// travel on the peer's `message` stream, or else as POST requests.
-    pub(crate) fn checks_terms(&self) -> bool {
+    /// Whether the peer's `message` stream was opened by etch. Without that stream, the last
+    /// response decides.
+    pub(crate) fn is_etch(&self) -> bool {
         match &lock(&self.channels).messages {
-            Some(stream) => stream.checks_terms,
-            None => self.has_announced_terms.load(Relaxed),
+            Some(stream) => stream.is_etch,
+            None => self.has_answered_as_etch.load(Relaxed),
         }
-    }
-
-    /// Whether the last response came from etch 0.3.0 or later. etcd announces nothing.
-    pub(crate) fn is_recent_etch(&self) -> bool {
-        self.has_announced_terms.load(Relaxed)
     }
 
     /// Whether the peer's `message` stream was opened by etcd.
@@ -308,7 +303,7 @@ impl Peer {
         let serial = channels.serials;
         let attached = Attached {
             serial,
-            checks_terms: header::checks_terms(request),
+            is_etch: header::is_from_etch(request),
             is_etcd: header::is_from_etcd(request),
             channel: Channel::default(),
             writer: None,

@@ -288,20 +288,14 @@ impl Transport {
         self.peer(member).is_some_and(|peer| peer.has_outbound_stream())
     }
 
-    /// Whether `member` is known to accept a `MsgProp` that has a term, and to append its entries only
-    /// in that term. This holds for etcd, and for etch from 0.3.0 on.
-    pub fn checks_terms(&self, member: u64) -> bool {
-        self.peer(member).is_some_and(|peer| peer.checks_terms())
-    }
-
     /// Whether `member` is known to run with `--avoid-leadership`.
     pub fn avoids_leadership(&self, member: u64) -> bool {
         self.peer(member).is_some_and(|peer| peer.avoids_leadership())
     }
 
-    /// Whether `member` is known to run etch 0.3.0 or later.
-    pub fn is_recent_etch(&self, member: u64) -> bool {
-        self.peer(member).is_some_and(|peer| peer.is_recent_etch())
+    /// Whether `member` is known to run etch.
+    pub fn is_etch(&self, member: u64) -> bool {
+        self.peer(member).is_some_and(|peer| peer.is_etch())
     }
 
     /// Whether `member` is known to run etcd.

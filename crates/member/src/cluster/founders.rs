@@ -72,7 +72,7 @@ pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, list: &Uncompared) -> i
 }
 
 /// Returns the members that are still to be compared, or `None` if the file is unreadable, empty or
-/// cut off. Older releases did not sync the file.
+/// cut off.
 fn load_uncompared(disk: &dyn Disk, snap_dir: &Path) -> Option<Uncompared> {
     let path = file(snap_dir);
     if matches!(disk.exists(&path), Ok(false)) {
@@ -244,7 +244,7 @@ impl Comparer<'_> {
         };
         member.linearize().await.ok()?;
         let revisions = Revisions {
-            leaves_hashes_to_peer: self.began_empty && member.peers.transport.is_recent_etch(id),
+            leaves_hashes_to_peer: self.began_empty && member.peers.transport.is_etch(id),
             start: self.start,
             before,
             after: member.store.revision(),

@@ -27,8 +27,7 @@ pub const UPSTREAM: &str = "x-etch-upstream";
 pub const CLUSTER: &str = "x-etch-cluster";
 /// A header of the `GET` request of a replica that has data: its ID, name and revision, as JSON.
 pub const SEARCHER: &str = "x-etch-replica";
-/// A header beside [`SEARCHER`]: the position of the replica's data, as JSON. It is separate because
-/// older releases ignore a long [`SEARCHER`].
+/// A header beside [`SEARCHER`]: the position of the replica's data, as JSON.
 pub const SEARCHER_POSITION: &str = "x-etch-replica-position";
 /// A link ends after this time without a byte. A replica that is following a source disconnects
 /// much earlier.
@@ -43,8 +42,7 @@ const JSON: u8 = 0;
 const ENTRIES: u8 = 1;
 const PROPOSALS: u8 = 2;
 const PIECE: u8 = 3;
-/// Proposals with a term. They have their own kind, because a source that does not check terms
-/// would ignore the term in a `PROPOSALS` frame.
+/// Proposals that are bound to a term.
 const BOUND_PROPOSALS: u8 = 4;
 
 /// A frame. It has no `Debug`, as it can contain a password.
@@ -91,7 +89,7 @@ pub struct Welcome {
     pub quota_bytes: i64,
     /// Whether clients on other machines need a certificate.
     pub needs_certificates: bool,
-    /// The source's applied index and revision. Older releases do not send this field.
+    /// The source's applied index and revision. The source sets this field for each replica.
     pub position: Option<Position>,
 }
 

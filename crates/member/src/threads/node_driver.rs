@@ -136,7 +136,7 @@ impl NodeDriver {
             Some(Connection {
                 member,
                 since_ms,
-                checks_terms: transport.checks_terms(member),
+                is_etch: transport.is_etch(member),
                 is_etcd: transport.is_etcd(member),
                 avoids_leadership: transport.avoids_leadership(member),
                 has_inbound_stream: transport.has_inbound_stream(member),

@@ -9,9 +9,9 @@ pub struct Connection {
     pub member: u64,
     /// The time at which the connection was established.
     pub since_ms: u64,
-    /// Whether the member accepts a proposal that has a term, and appends it only in that term.
-    pub checks_terms: bool,
-    /// Whether the member runs etcd.
+    /// Whether the member is known to run etch.
+    pub is_etch: bool,
+    /// Whether the member is known to run etcd.
     pub is_etcd: bool,
     /// Whether the member runs with `--avoid-leadership`.
     pub avoids_leadership: bool,
@@ -25,36 +25,31 @@ pub struct Connection {
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     connected: Option<Vec<Connection>>,
-    /// The members that ran etch 0.3.0 or later when they were last connected.
-    recent_etch: BTreeSet<u64>,
+    /// The members that ran etch when they were last connected.
+    etch: BTreeSet<u64>,
 }
 
 impl Connections {
     pub fn set(&mut self, connected: Vec<Connection>) {
         for to in &connected {
-            if to.checks_terms && !to.is_etcd {
-                self.recent_etch.insert(to.member);
+            if to.is_etch {
+                self.etch.insert(to.member);
             } else {
-                self.recent_etch.remove(&to.member);
+                self.etch.remove(&to.member);
             }
         }
         self.connected = Some(connected);
     }
 
-    /// Whether `member` ran etch 0.3.0 or later when it was last connected.
-    pub fn is_recent_etch(&self, member: u64) -> bool {
-        self.recent_etch.contains(&member)
+    /// Whether `member` ran etch when it was last connected.
+    pub fn is_etch(&self, member: u64) -> bool {
+        self.etch.contains(&member)
     }
 
     /// The time since which `member` is connected, or `None` if it is not connected.
     pub fn since_ms(&self, member: u64) -> Option<u64> {
         let Some(connected) = &self.connected else { return Some(0) };
         connected.iter().find(|to| to.member == member).map(|to| to.since_ms)
-    }
-
-    /// Whether `member` is known to check the terms of proposals.
-    pub fn checks_terms(&self, member: u64) -> bool {
-        self.connected.iter().flatten().any(|to| to.member == member && to.checks_terms)
     }
 
     /// Whether `member` is known to run with `--avoid-leadership`.

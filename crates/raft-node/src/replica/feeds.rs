@@ -295,7 +295,7 @@ impl<T: Caller> Node<T> {
             Heartbeat {
                 applied: self.view.applied(),
                 connected_ms,
-                has_only_recent_etch: self.view.has_only_recent_etch(),
+                has_only_etch: self.view.has_only_etch(),
                 allows_transfer_time: true,
                 ..Heartbeat::default()
             }

@@ -41,8 +41,6 @@ struct SourceLink {
     proposal_term: Option<u64>,
     /// Whether the source could not pass a proposal on, by its last heartbeat.
     is_cut_off: bool,
-    /// The `allows_transfer_time` of this source's last heartbeat.
-    allows_transfer_time: bool,
     acknowledged: u64,
     unacknowledged: Unacknowledged,
 }
@@ -73,11 +71,8 @@ impl Follower {
 
     /// Dates the next message of proposals no later than `arrival_ms`. The age of a forwarded proposal
     /// then adds up over a chain of relays, so that each relay does not restart the request timeout.
-    /// An older source would drop such proposals as late, and so gets the current time.
     pub fn backdate_proposals(&mut self, arrival_ms: u64) {
-        if let Some(SourceLink { oldest_arrival_ms, allows_transfer_time: true, .. }) =
-            &mut self.source
-        {
+        if let Some(SourceLink { oldest_arrival_ms, .. }) = &mut self.source {
             *oldest_arrival_ms =
                 Some(oldest_arrival_ms.map_or(arrival_ms, |oldest| oldest.min(arrival_ms)));
         }
@@ -142,7 +137,6 @@ impl<T: Caller> Node<T> {
                 source.stage = Stage::Follows;
                 source.proposal_term = heartbeat.proposal_term;
                 source.is_cut_off = heartbeat.is_cut_off();
-                source.allows_transfer_time = heartbeat.allows_transfer_time;
                 self.view.set_source_heartbeat(heartbeat);
                 self.append(leader, term, Vec::new())
             }

@@ -105,12 +105,13 @@ pub struct Heartbeat {
     pub leader: u64,
     /// Raft's term.
     pub term: u64,
-    /// The term to which the replica may bind its proposals. `None` unless the leader and all
-    /// sources along the replication chain check the terms of proposals.
+    /// The term to which the replica may bind its proposals. `None` while the member at the start of
+    /// the replication chain is not connected to a leader.
     pub proposal_term: Option<u64>,
-    /// Whether every member is known to run etch 0.3.0 or later.
-    pub has_only_recent_etch: bool,
-    /// Whether this source excludes the time in transfer from lateness, as etch 0.6.0 does.
+    /// Whether every member is known to run etch.
+    #[serde(rename = "has_only_recent_etch")]
+    pub has_only_etch: bool,
+    /// Always true. A relay of 0.7.0 passes the age of a proposal on only if it reads this field.
     pub allows_transfer_time: bool,
     /// The applied index of the cluster member at the start of the replication chain.
     pub applied: u64,
@@ -175,5 +176,14 @@ mod tests {
         let follows = |(index, revision)| Position { index, revision }.may_follow(replica);
         assert_eq!([(100, 50), (200, 50), (200, 150)].map(follows), [true; 3]);
         assert_eq!([(99, 50), (200, 49), (200, 151)].map(follows), [false; 3]);
+    }
+
+    #[test]
+    fn a_heartbeat_has_the_field_names_of_the_previous_release() {
+        let heartbeat =
+            Heartbeat { has_only_etch: true, allows_transfer_time: true, ..Heartbeat::default() };
+        let json = serde_json::to_value(heartbeat).expect("JSON");
+        assert_eq!(json["has_only_recent_etch"], true);
+        assert_eq!(json["allows_transfer_time"], true);
     }
 }

@@ -182,7 +182,7 @@ fn leases_that_expire_together_are_revoked_without_a_pause_unless_a_member_runs_
     let etcd = Connection {
         member: 7,
         since_ms: 0,
-        checks_terms: true,
+        is_etch: false,
         is_etcd: true,
         avoids_leadership: false,
         has_inbound_stream: true,

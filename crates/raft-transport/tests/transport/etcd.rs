@@ -259,7 +259,7 @@ fn an_etcd_takes_this_for_a_follower() {
 
         let stats = member.transport.stats().peers.remove(0);
         assert!(stats.active, "{stats:?}");
-        assert!(member.transport.checks_terms(them) && member.transport.is_etcd(them));
+        assert!(!member.transport.is_etch(them) && member.transport.is_etcd(them));
         assert_eq!((stats.received_failures, stats.snapshots_received.successes), (0, 1));
         let log = etcd.log();
         for bad in

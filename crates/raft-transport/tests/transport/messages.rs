@@ -45,7 +45,7 @@ fn all_messages_arrive_and_appends_in_order() {
             }
         }
         assert_eq!(received, appends);
-        assert!(a.transport.active_since(b.id).is_some() && a.transport.checks_terms(b.id));
+        assert!(a.transport.active_since(b.id).is_some() && a.transport.is_etch(b.id));
         assert!(!a.transport.is_etcd(b.id));
         let stats = a.transport.stats();
         let [to_b] = &stats.peers[..] else { panic!("one peer: {stats:?}") };

@@ -385,7 +385,7 @@ impl Store for Caller {
     }
 
     fn may_delete_late(&self) -> bool {
-        self.net.member.view.has_only_recent_etch()
+        self.net.member.view.has_only_etch()
     }
 }
 

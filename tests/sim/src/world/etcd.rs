@@ -53,6 +53,8 @@ impl Etcd {
                 (Kind::MsgAppResp, _) => self.answer = Some(message.clone()),
                 (Kind::MsgHeartbeat, Release::V37) => self.count_context(message, stats),
                 (Kind::MsgReadIndex, Release::V35) => self.repeat_read(message, stats),
+                // etcd binds no proposal to a term.
+                (Kind::MsgProp, _) => message.term = None,
                 _ => {}
             }
             self.release.set_zero_fields(message, stats);

@@ -67,6 +67,8 @@ pub enum Caller {
     ReplicaProbe,
     /// An async task of the `--auto-join` simulation, with the cell in which the task expects the reply.
     Task(TaskId, Rc<RefCell<Option<Result<Reply, Error>>>>),
+    /// A caller of a member that imitates etcd, which never proposes a lost request again.
+    Once(Box<Caller>),
 }
 
 impl Caller {
@@ -80,8 +82,13 @@ impl etch_raft_node::Caller for Caller {
         match self {
             Caller::Write(_, state) => state.get(),
             Caller::Task(_, reply) if Rc::strong_count(reply) == 1 => CallState::Ended,
+            Caller::Once(caller) => caller.state(),
             _ => CallState::Waiting,
         }
+    }
+
+    fn is_repeatable(&self) -> bool {
+        !matches!(self, Caller::Once(_))
     }
 }
 
@@ -155,8 +162,6 @@ pub struct Process {
     pub node: Node<Caller>,
     /// Set if this process imitates etcd's raft messages.
     pub etcd: Option<Etcd>,
-    /// Whether this process imitates an etch before 0.3.0.
-    pub is_old_etch: bool,
     pub view: Arc<View>,
     pub inbox: Vec<Command>,
     /// When the node's thread runs next.
@@ -417,7 +422,6 @@ impl World {
             id: identity.member,
             view: node.view(),
             node,
-            is_old_etch: etcd.is_none() && self.draw_old_etch(member),
             etcd,
             inbox: Vec::new(),
             turn_at: None,

@@ -52,20 +52,17 @@ impl World {
                 connected.remove(&row.id);
             }
         }
-        // Only etch from 0.3.0 on binds its proposals to a term.
-        let binds = process.etcd.is_none() && !process.is_old_etch;
         let connection = |(&id, &since_ms)| {
-            let is_old = |other: usize| self.members[other].row.id == id && self.is_old_etch(other);
-            let checks_terms = binds && !(0..self.members.len()).any(is_old);
             let runs_etcd = |other: &Member| {
                 other.row.id == id && other.process.as_ref().is_some_and(|p| p.etcd.is_some())
             };
+            let is_etcd = self.members.iter().any(runs_etcd);
             let other = self.members.iter().position(|other| other.row.id == id);
             Connection {
                 member: id,
                 since_ms,
-                checks_terms,
-                is_etcd: self.members.iter().any(runs_etcd),
+                is_etch: !is_etcd,
+                is_etcd,
                 avoids_leadership: self.id_avoids_leadership(id),
                 // A leader that runs etcd does not notice that it is unreachable.
                 has_inbound_stream: process.etcd.is_some()
@@ -155,7 +152,7 @@ impl World {
     }
 
     pub(super) fn raft_arrives(&mut self, member: usize, mut message: Message) {
-        if self.is_refused(member, &message) || self.refuses_term(member, &message) {
+        if self.is_refused(member, &message) {
             return;
         }
         let m = &mut self.members[member];

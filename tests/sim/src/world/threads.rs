@@ -67,8 +67,15 @@ impl World {
     }
 
     /// Queues a command, and wakes the node unless the command can wait.
-    pub(super) fn tell(&mut self, member: usize, command: Command) {
+    pub(super) fn tell(&mut self, member: usize, mut command: Command) {
         let Some(process) = &mut self.members[member].process else { return };
+        if process.etcd.is_some()
+            && let Command::Propose(.., caller)
+            | Command::ProposeAs(.., caller)
+            | Command::ProposePhysical(.., caller) = &mut command
+        {
+            *caller = Caller::Once(Box::new(std::mem::replace(caller, Caller::Keeper)));
+        }
         let can_defer = process.idle.can_defer(&command);
         if let Command::Read(caller) | Command::ConfirmRenewal(.., caller) = &command {
             process.open_reads += usize::from(caller.is_read());
@@ -337,6 +344,7 @@ impl World {
             }
             Caller::Promote(learner) if outcome.is_ok() => self.promote(learner),
             Caller::Keeper | Caller::Promote(_) => {}
+            Caller::Once(caller) => self.node_answers(member, *caller, outcome),
         }
     }
 

@@ -37,7 +37,7 @@ fn report_streams(
         let to = |other: &usize| Connection {
             member: cluster.id(*other),
             since_ms,
-            checks_terms: true,
+            is_etch: true,
             is_etcd: false,
             avoids_leadership: cluster.members[*other].node.config.avoids_leadership,
             has_inbound_stream: inbound(*other, *us),

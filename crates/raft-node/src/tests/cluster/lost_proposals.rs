@@ -4,20 +4,13 @@ use super::*;
 use crate::Connection;
 
 impl Cluster {
-    /// A cluster whose members know that the others check the terms of proposals.
-    pub(super) fn checking_terms() -> Self {
-        let mut cluster = Cluster::new();
-        ALL.iter().for_each(|member| cluster.connect(*member, true));
-        cluster
-    }
-
-    pub(super) fn connect(&mut self, member: usize, checks_terms: bool) {
+    pub(super) fn connect(&mut self, member: usize, is_etch: bool) {
         let others = ALL.iter().filter(|other| **other != member);
         let to = |other: &usize| Connection {
             member: self.id(*other),
             since_ms: 0,
-            checks_terms,
-            is_etcd: false,
+            is_etch,
+            is_etcd: !is_etch,
             avoids_leadership: false,
             has_inbound_stream: true,
             has_outbound_stream: true,
@@ -63,7 +56,7 @@ impl Cluster {
 
 #[test]
 fn lost_puts_are_applied_once_and_in_their_order() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     for (member, caller) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
         cluster.hold_put(member, caller);
     }
@@ -77,7 +70,7 @@ fn lost_puts_are_applied_once_and_in_their_order() {
 
 #[test]
 fn a_deposed_leader_proposes_its_overwritten_entry_again() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     cluster.members[0].put("key", 1);
     cluster.exchange(&[0]);
     cluster.lose_leader();
@@ -88,7 +81,7 @@ fn a_deposed_leader_proposes_its_overwritten_entry_again() {
 #[test]
 fn a_late_proposal_is_dropped_also_if_its_leader_leads_again() {
     for leads_again in [false, true] {
-        let mut cluster = Cluster::checking_terms();
+        let mut cluster = Cluster::new();
         let late = cluster.hold_put(2, 1);
         cluster.hand_over(0, 1, ALL);
         assert_eq!(cluster.outcome(2, 1), Some(Ok(())));
@@ -103,7 +96,7 @@ fn a_late_proposal_is_dropped_also_if_its_leader_leads_again() {
 
 #[test]
 fn a_proposal_that_waits_in_the_leaders_queue_ends_with_the_term() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     let queued = cluster.hold_put(2, 1);
     cluster.members[0].node.step(queued).expect("a valid proposal");
     cluster.hand_over(0, 1, ALL);
@@ -112,7 +105,7 @@ fn a_proposal_that_waits_in_the_leaders_queue_ends_with_the_term() {
 
 #[test]
 fn a_put_that_the_next_leader_has_is_not_repeated_while_apply_is_behind() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     let proposal = cluster.hold_put(2, 1);
     cluster.members[0].node.step(proposal).expect("a valid proposal");
     cluster.exchange(&[0, 1]);
@@ -125,7 +118,7 @@ fn a_put_that_the_next_leader_has_is_not_repeated_while_apply_is_behind() {
 
 #[test]
 fn a_put_that_a_snapshot_may_contain_times_out() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     let proposal = cluster.hold_put(2, 1);
     cluster.members[0].node.step(proposal).expect("a valid proposal");
     let (message, incoming) = cluster.fall_behind();
@@ -142,7 +135,7 @@ fn a_put_that_a_snapshot_may_contain_times_out() {
 
 #[test]
 fn a_lost_put_whose_call_has_ended_is_not_repeated() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     cluster.hold_put(2, 1);
     CANCELED.with_borrow_mut(|canceled| canceled.push(1));
     cluster.lose_leader();
@@ -151,7 +144,7 @@ fn a_lost_put_whose_call_has_ended_is_not_repeated() {
 
 #[test]
 fn a_client_that_has_hung_up_may_wait_for_a_batch() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     cluster.hold_put(2, 1);
     cluster.hang_up(2, 2);
     cluster.members[2].put("key", 2);
@@ -163,7 +156,7 @@ fn a_client_that_has_hung_up_may_wait_for_a_batch() {
 
 #[test]
 fn a_client_that_has_hung_up_does_not_get_the_next_leader() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     (1..=3).for_each(|caller| cluster.hang_up(2, caller));
     // The first put is lost, the second waits in the queue, and the third reaches the node late.
     cluster.hold_put(2, 1);
@@ -181,7 +174,7 @@ fn a_client_that_has_hung_up_does_not_get_the_next_leader() {
 #[test]
 fn a_lost_put_keeps_its_place_and_holds_back_no_other_member() {
     for (slow, other) in [(1, 2), (2, 1)] {
-        let mut cluster = Cluster::checking_terms();
+        let mut cluster = Cluster::new();
         cluster.hold_put(slow, 1);
         cluster.members[slow].job_stalls = true;
         cluster.lose_leader();
@@ -198,7 +191,7 @@ fn a_lost_put_keeps_its_place_and_holds_back_no_other_member() {
 
 #[test]
 fn a_lost_put_is_not_repeated_after_a_later_put_was_applied() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     cluster.hold_put(2, 1);
     cluster.wait(100, ALL);
     cluster.put(2, ALL, 2);
@@ -208,7 +201,7 @@ fn a_lost_put_is_not_repeated_after_a_later_put_was_applied() {
 
 #[test]
 fn a_caller_can_ask_for_a_single_attempt() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     cluster.hold_put(2, SINGLE_ATTEMPT);
     cluster.lose_leader();
     assert_eq!(cluster.puts(1), 0);
@@ -217,31 +210,17 @@ fn a_caller_can_ask_for_a_single_attempt() {
 #[test]
 fn a_member_that_is_cut_off_remembers_the_programs_of_the_others() {
     let mut cluster = Cluster::new();
-    for is_recent in [true, false] {
-        cluster.connect(2, is_recent);
+    for is_etch in [true, false] {
+        cluster.connect(2, is_etch);
         cluster.members[2].node.set_connected(Vec::new());
-        assert_eq!(cluster.members[2].node.view().has_only_recent_etch(), is_recent);
+        assert_eq!(cluster.members[2].node.view().has_only_etch(), is_etch);
     }
-}
-
-#[test]
-fn a_proposal_for_an_older_release_has_no_term_and_is_not_repeated() {
-    let mut cluster = Cluster::checking_terms();
-    cluster.connect(2, false);
-    let late = cluster.hold_put(2, 1);
-    assert_eq!(late.term(), 0);
-    cluster.connect(2, true);
-    cluster.hand_over(0, 1, ALL);
-    assert_eq!(cluster.outcome(2, 1), None);
-    cluster.members[0].node.step(late).expect("a valid proposal");
-    cluster.wait(200, ALL);
-    assert_eq!((cluster.outcome(2, 1), cluster.puts(1)), (Some(Ok(())), 1));
 }
 
 /// With the leader gone, this removal would cost the quorum.
 #[test]
 fn a_lost_change_of_the_membership_is_not_repeated() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     let other = recovery_of(1).new_member;
     let kind = ConfChangeType::ConfChangeRemoveNode;
     cluster.members[2].put("key", 1);

@@ -251,24 +251,16 @@ fn short_pauses_of_a_relay_do_not_add_up_to_lateness() {
 
 #[test]
 fn a_proposal_keeps_its_age_when_a_relay_forwards_it() {
-    assert_eq!(forwarded_ages(true), [3000]);
-    assert_eq!(forwarded_ages(false), [0], "an older source would drop the proposal");
-}
-
-/// Returns the ages with which a relay forwards a proposal that has waited for 3 s.
-fn forwarded_ages(allows_transfer_time: bool) -> Vec<u64> {
     let mut relay = Relay::with_full_window();
     relay.propose(0);
     relay.wait(3000, 5);
-    let heartbeat = Heartbeat { leader: 5, allows_transfer_time, ..Heartbeat::default() };
-    relay.0.hear_replica(1, Link::Heartbeat(heartbeat));
     relay.open_window();
     let now_ms = relay.0.now_ms;
     let times = relay.0.out.links.drain(..).filter_map(|(_, message)| match message {
         Link::Propose { time_ms, .. } => Some(time_ms),
         _ => None,
     });
-    times.map(|time_ms| now_ms - time_ms).collect()
+    assert_eq!(times.map(|time_ms| now_ms - time_ms).collect::<Vec<_>>(), [3000]);
 }
 
 #[test]
@@ -342,7 +334,7 @@ fn a_write_waits_in_the_replica_while_the_source_is_cut_off() {
 
 #[test]
 fn a_source_passes_the_term_of_a_proposal_on() {
-    let mut cluster = Cluster::checking_terms();
+    let mut cluster = Cluster::new();
     let position = cluster.members[2].position();
     cluster.members[2].hear_replica(1, Link::Resume(position));
     let term = cluster.members[2].node.view().term();

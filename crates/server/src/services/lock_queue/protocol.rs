@@ -21,9 +21,9 @@
 //! snapshot hides the outcome of the call's write, or the client gives up while the lock is
 //! being granted. No member can tell such a key from the key of a holder.
 //!
-//! etcd and etch before 0.3.0 grant an existing key without writing it, so a late deletion could remove
-//! a holder's key. Beside such a member, a call attempts its deletion once, and never after a write that
-//! has timed out. A key that stays expires with its lease.
+//! etcd grants an existing key without writing it, so a late deletion could remove a holder's key.
+//! Beside an etcd member, a call attempts its deletion once, and never after a write that has timed out.
+//! A key that stays expires with its lease.
 
 use std::time::Duration;
 

@@ -144,7 +144,6 @@ impl World {
         for (link, message) in messages {
             let link = link as usize;
             let ends = &self.replicas.links[link].ends;
-            let members = [ends[SOURCE].member, ends[REPLICA].member];
             let from = if ends[REPLICA].member == member { REPLICA } else { SOURCE };
             let Some(process) = self.running(member).filter(|_| !ends[from].is_closed) else {
                 continue;
@@ -159,9 +158,10 @@ impl World {
                     Err(why) => self.close(link, from, End::Failed(why.to_string())),
                 },
                 mut message => {
-                    // A closed end receives nothing, and its member may run another release by now.
-                    if !ends[1 - from].is_closed {
-                        self.pass_old_etch(members, &mut message);
+                    // A member that imitates etcd forwards proposals without their term.
+                    if let (Message::Heartbeat(heartbeat), Some(_)) = (&mut message, &process.etcd)
+                    {
+                        heartbeat.proposal_term = None;
                     }
                     self.count_traffic(link, from, &message);
                     self.send_frame(link, 1 - from, Frame::Node(message));
