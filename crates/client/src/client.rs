@@ -97,7 +97,7 @@ impl Client {
     /// `Error::Unreachable`, which has a `DialFault` for each endpoint. A timeout is always
     /// `Error::Deadline`, and the client never takes a new cluster ID.
     #[doc(hidden)]
-    pub async fn connect_typed(config: Config, route: Route) -> Result<Client> {
+    pub async fn connect_internal(config: Config, route: Route) -> Result<Client> {
         Client::open_boxed(config, Policy::internal(route)).await
     }
 

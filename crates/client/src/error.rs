@@ -78,7 +78,7 @@ pub enum Error {
     /// A stored key or a response does not have the expected form.
     Malformed(String),
     /// Like `NoEndpoint`, but with a typed cause for each endpoint. Only a client from
-    /// `Client::connect_typed` returns this variant.
+    /// `Client::connect_internal` returns this variant.
     #[doc(hidden)]
     Unreachable { why: String, faults: Vec<DialFault> },
 }

@@ -206,7 +206,7 @@ impl Parts {
 /// [`Error::Deadline`] only if a server was reached.
 pub async fn connect(config: Config, limit: Duration) -> etch_client::Result<Client> {
     let limit = if limit.is_zero() { Duration::MAX } else { limit };
-    match tokio::time::timeout(limit, Client::connect_typed(config.clone(), Route::Environment))
+    match tokio::time::timeout(limit, Client::connect_internal(config.clone(), Route::Environment))
         .await
     {
         Ok(Err(Error::Deadline { .. })) | Err(_) => {
@@ -223,7 +223,7 @@ async fn unreachable(mut config: Config) -> Option<Error> {
     config.password.clear();
     config.dial_timeout = DIAGNOSIS_TIMEOUT;
     let probe = async {
-        Client::connect_typed(config, Route::Environment).await?.member_list_serializable().await
+        Client::connect_internal(config, Route::Environment).await?.member_list_serializable().await
     };
     let error = tokio::time::timeout(2 * DIAGNOSIS_TIMEOUT, probe).await.ok()?.err()?;
     error.unreachable().is_some().then_some(error)

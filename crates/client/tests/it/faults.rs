@@ -35,7 +35,7 @@ fn nobody_there_is_no_endpoint() {
         }
         // The tools print what etcd's tools print.
         let config = Config::new([closed_endpoint()]);
-        let tool = Client::connect_typed(config, Route::Direct).await.expect("a client");
+        let tool = Client::connect_internal(config, Route::Direct).await.expect("a client");
         let late = tool.put("a", "1").timeout(Duration::from_millis(200)).await;
         assert_eq!(late, Err(Error::Deadline { sent: false }));
     });

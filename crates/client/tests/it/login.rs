@@ -216,7 +216,7 @@ fn a_login_passes_over_a_wiped_member_and_gives_the_cluster_id() {
         let connect = async |member: &Mock| {
             let endpoints = [wiped.endpoint.clone(), closed_endpoint(), member.endpoint.clone()];
             let config = Config::new(endpoints).user("ann", "secret").dial_timeout(LIMIT);
-            Client::connect_typed(config, Route::Direct).await
+            Client::connect_internal(config, Route::Direct).await
         };
         // The first login goes to the member that connects first.
         for _ in 0..20 {

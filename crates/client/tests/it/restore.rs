@@ -115,7 +115,7 @@ fn only_an_endpoint_that_has_answered_with_the_old_id_brings_a_new_id() {
         let client = client(&address.proxy.endpoint).await;
         client.get("a").await.expect("get");
         let config = Config::new([address.proxy.endpoint.as_str()]);
-        let tool = Client::connect_typed(config, Route::Direct).await.expect("a client");
+        let tool = Client::connect_internal(config, Route::Direct).await.expect("a client");
         tool.get("a").await.expect("get");
         let is_refused = async |client: &Client, endpoint: &str| {
             client.set_endpoints([endpoint]).expect("an endpoint");

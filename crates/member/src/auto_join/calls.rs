@@ -257,7 +257,7 @@ impl Calls {
         if let Some(password) = password {
             config = config.user("root", password);
         }
-        let client = Client::connect_typed(config, Route::Direct).await;
+        let client = Client::connect_internal(config, Route::Direct).await;
         self.cache().slow_logins = match &client {
             Err(Error::Deadline { sent: true }) => SLOW_LOGINS_MAX.min(slow_logins + 1),
             _ if began.elapsed() < self.dial_timeout() => 0,

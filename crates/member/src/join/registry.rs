@@ -80,7 +80,7 @@ struct Service<'a> {
 impl Service<'_> {
     async fn connect(&self) -> Result<Client, Failure> {
         let config = client_config(self.discovery, self.log);
-        Client::connect_typed(config, Route::Environment).await.map_err(|error| match error {
+        Client::connect_internal(config, Route::Environment).await.map_err(|error| match error {
             Error::Invalid(_) | Error::Refused(_) => Failure::Permanent(error.to_string()),
             other => Failure::Temporary("connect", other.to_string()),
         })
