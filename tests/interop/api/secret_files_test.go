@@ -164,7 +164,7 @@ func TestSecretsInMalformedSettings(t *testing.T) {
 	}
 }
 
-// Signing keys load in the forms that etcd accepts, and in those that earlier releases of etch have accepted.
+// Signing keys load in the forms that etcd accepts, and from a file whose line breaks were lost.
 func TestSignedTokensWithOddKeyFiles(t *testing.T) {
 	t.Parallel()
 	private, public, _ := harness.KeyFiles(t, "ES256")

@@ -11,7 +11,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"os/exec"
 	"slices"
 	"strconv"
 	"strings"
@@ -209,29 +208,6 @@ func TestDefaultStopDoesNotDrainAndSendsTheLastGoaway(t *testing.T) {
 				t.Error(s.Log.Tail())
 			}
 		})
-	}
-}
-
-// Proxies and gateways of 0.3.0 send these requests.
-func TestNoSiblingIsKnown(t *testing.T) {
-	t.Parallel()
-	s := harness.StartServer(t, "etch")
-	for _, path := range []string{"gateway/up/0000000000000001?00000004", "gateway/down/0000000000000002?00000004", "proxy/up/0000000000000003"} {
-		conn := harness.OK[net.Conn](t)(net.Dial("tcp", s.OwnEndpoint()))
-		defer conn.Close()
-		harness.OK[int](t)(fmt.Fprintf(conn, "GET /etch/siblings/%s HTTP/1.0\r\n\r\n", path))
-		harness.HasParts(t, path, string(harness.OK[[]byte](t)(io.ReadAll(conn))), "HTTP/1.0 404 No Sibling\r\n\r\n")
-	}
-}
-
-func TestPackageMentionsTheDrainWhenItReplacesTheReleaseThatDrained(t *testing.T) {
-	t.Parallel()
-	for previous, want := range map[string]bool{"": false, "0.2.0": false, "0.3.0": true, "0.4.0": false} {
-		script := exec.Command("sh", harness.Repository+"/packaging/debian/postinst", "configure", previous)
-		script.Env = append(script.Environ(), "DPKG_ROOT="+t.TempDir())
-		if out := string(harness.OK[[]byte](t)(script.CombinedOutput())); strings.Contains(out, "ETCD_DRAIN_TIMEOUT=20s") != want {
-			t.Errorf("after %q: %q", previous, out)
-		}
 	}
 }
 

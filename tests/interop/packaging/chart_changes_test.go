@@ -1,6 +1,6 @@
 package packaging
 
-// Scenarios after the first day: corrections, changes of values, rollbacks, and earlier versions of the chart.
+// Scenarios after the first day: corrections, changes of values, rollbacks, and the previous release's chart.
 
 import (
 	"context"
@@ -186,27 +186,26 @@ func chartIsOnlyRendered(r *release) {
 	r.write("with the first password")
 }
 
-// chartUpgradesFrom begins with the chart of a commit.
-func chartUpgradesFrom(commit string, flags ...string) func(*release) {
-	return func(r *release) {
-		t, old := r.t, filepath.Join(r.t.TempDir(), "etch.tgz")
-		if out, err := exec.Command("git", "-C", harness.Repository, "archive", "--prefix=etch/", "-o", old, commit+":packaging/chart").CombinedOutput(); err != nil {
-			t.Skipf("the checkout lacks %s: %s", commit, out)
-		}
-		r.putCertificate("peer")
-		harness.Fine(t, r.apply(old, cheapLogins, `commonLabels.app\.kubernetes\.io/name=store,auth.peer.secureTransport=true,auth.peer.enableAuthentication=true,auth.peer.existingSecret=peer`))
-		r.awaitJob("init")
-		r.awaitPods(3, 3)
-		r.logIn()
-		r.write("before")
-		before := r.has(3)
-		harness.OK[string](t)(harness.Helm(t, r.Config, append([]string{"upgrade", "shop", harness.Chart, "-n", r.namespace}, flags...)...))
-		r.hasNoInitJob()
-		r.write("during")
-		r.awaitJob("auth")
-		r.awaitPods(3, 3)
-		if after := r.has(3, "before", "during"); !maps.Equal(before, after) {
-			t.Errorf("the members were %x, and are %x", before, after)
-		}
+// chartUpgradesFromTheRelease begins with the chart of the commit in .ci/released.
+func chartUpgradesFromTheRelease(r *release) {
+	t, old := r.t, filepath.Join(r.t.TempDir(), "etch.tgz")
+	commit := strings.TrimSpace(harness.FileText(t, harness.Repository+"/.ci/released"))
+	if out, err := exec.Command("git", "-C", harness.Repository, "archive", "--prefix=etch/", "-o", old, commit+":packaging/chart").CombinedOutput(); err != nil {
+		t.Skipf("the checkout lacks %s: %s", commit, out)
+	}
+	r.putCertificate("peer")
+	harness.Fine(t, r.apply(old, cheapLogins, `commonLabels.app\.kubernetes\.io/name=store,auth.peer.secureTransport=true,auth.peer.enableAuthentication=true,auth.peer.existingSecret=peer`))
+	r.awaitJob("init")
+	r.awaitPods(3, 3)
+	r.logIn()
+	r.write("before")
+	before := r.has(3)
+	harness.OK[string](t)(harness.Helm(t, r.Config, "upgrade", "shop", harness.Chart, "-n", r.namespace, "--reuse-values"))
+	r.hasNoInitJob()
+	r.write("during")
+	r.awaitJob("auth")
+	r.awaitPods(3, 3)
+	if after := r.has(3, "before", "during"); !maps.Equal(before, after) {
+		t.Errorf("the members were %x, and are %x", before, after)
 	}
 }

@@ -108,13 +108,13 @@ func imageContainer(t testing.TB) container {
 
 func TestChart(t *testing.T) {
 	runReleases(t, map[string]func(*release){
-		"secure":        chartSecure,
-		"scaling":       chartScales,
-		"archive":       chartRestores,
-		"bitnami":       chartReplacesBitnami,
-		"once":          chartFoundsOnce,
-		"rollback":      chartRollsBack,
-		"from-55e45ade": chartUpgradesFrom("55e45ade", "--reuse-values"),
+		"secure":   chartSecure,
+		"scaling":  chartScales,
+		"archive":  chartRestores,
+		"bitnami":  chartReplacesBitnami,
+		"once":     chartFoundsOnce,
+		"rollback": chartRollsBack,
+		"released": chartUpgradesFromTheRelease,
 	})
 }
 
@@ -126,8 +126,6 @@ func TestChartChanges(t *testing.T) {
 		"no-volumes":    chartHasNoVolumes,
 		"rendered":      chartIsOnlyRendered,
 		"read-replicas": chartHasReadReplicas,
-		"from-2d85971b": chartUpgradesFrom("2d85971b", "--reuse-values"),
-		"from-f3fb951c": chartUpgradesFrom("f3fb951c", "--reset-then-reuse-values"),
 	})
 }
 

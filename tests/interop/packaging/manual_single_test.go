@@ -16,7 +16,7 @@ const restoreSingleServer = "docs/operators/restore.md#restore-a-single-server"
 func checkSingleServers(t *testing.T) {
 	t.Parallel()
 	for name, steps := range map[string]func(*testing.T) []pageCommand{
-		"without settings": defaultServerSteps, "configured": configuredServerSteps, "without a member list": unlistedServerSteps,
+		"without settings": defaultServerSteps, "configured": configuredServerSteps,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -101,23 +101,4 @@ func addMember(t *testing.T, number string, existing ...string) (commands []page
 		}
 	}
 	return commands
-}
-
-var autoJoinSettings = regexp.MustCompile(`(ETCD_AUTO_JOIN_.*\n)+`)
-
-// unlistedServerSteps sets the server up as the guide of release 0.4.0 did, restores it, and then gives it the member list.
-func unlistedServerSteps(t *testing.T) (commands []pageCommand) {
-	harness.Installed(t, "age-keygen")
-	guide := onSingleServer(t, configureService)
-	var correction []pageCommand
-	for _, c := range guide[:len(guide)-1] {
-		if autoJoinSettings.MatchString(c.text) || c.text == "systemctl restart etch" {
-			correction = append(correction, c)
-		}
-		c.text = autoJoinSettings.ReplaceAllString(c.text,
-			"ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.11:2379\nETCD_LISTEN_PEER_URLS=https://127.0.0.1:2380\n")
-		commands = append(commands, c)
-	}
-	return slices.Concat(commands, onSingleServer(t, restoreSingleServer), correction, guide[len(guide)-1:],
-		preparation("m1", "etchctl get shop/prices | grep -x 42"))
 }

@@ -38,7 +38,7 @@ func TestBackupWithTLSAndAuthentication(t *testing.T) {
 	for _, line := range []string{"put a 1", "user add root:r", "user grant-role root root", "auth enable"} {
 		o.Once(line+secure, harness.Succeeds)
 	}
-	for _, name := range []string{"etch-20010101-000000.db", "etch-20020101-000000.db", "etch-20030101-000000.db.part"} {
+	for _, name := range []string{"etch-20010101-000000.db", "etch-20020101-000000.db", "etch-20030101-000000.db.etch-0123abcd.part"} {
 		harness.Fine(t, os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 	}
 	metrics := filepath.Join(t.TempDir(), "backup.prom")
