@@ -1,6 +1,6 @@
 package harness
 
-// Polling. Tests call until. The helpers for slower systems, such as settles, give RepeatFor their own pace.
+// Polling. Tests call Until. The helpers for slower systems, such as settles, give RepeatFor their own pace.
 
 import (
 	"errors"
@@ -16,7 +16,7 @@ func Until(t testing.TB, what string, try func() error) {
 	}
 }
 
-// Holds turns a condition into a step for until.
+// Holds turns a condition into a step for Until.
 func Holds(condition func() bool) func() error {
 	return func() error {
 		if !condition() {
