@@ -206,7 +206,7 @@ impl StreamState {
         let events = Events::Past(&history, start..end);
         let shape = watcher.shape;
         let batch = batch(events, shape, 1, &mut self.eager_left, source)?;
-        let watcher = self.watchers[at as usize].as_mut().expect("it was just looked at");
+        let watcher = &mut self.watchers[at as usize];
         watcher.next = history.next.min(to + 1);
         *left = left.saturating_sub(READ_COST + VISIT_COST * history.visited);
         if let Some(batch) = batch {

@@ -114,8 +114,7 @@ impl StreamState {
             let first = subscription.events[0].revision.main;
             for ((shape, members), batch_of_all) in subscription.members.iter().zip(&batches) {
                 for &member in members {
-                    let watcher = self.watchers[member as usize].as_mut();
-                    let watcher = watcher.expect("a member is in its place");
+                    let watcher = &mut self.watchers[member as usize];
                     let own;
                     let batch = if watcher.next <= first {
                         batch_of_all

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use etch_api::KeyRange;
 use etch_mutant::mutant;
+use slab::Slab;
 
 use super::catchup::Scans;
 use super::pins::Copies;
@@ -48,8 +49,7 @@ struct Slot {
 struct Inner {
     /// The revision up to which events were passed to the streams' queues.
     notified: i64,
-    slots: Vec<Option<Slot>>,
-    free: Vec<u32>,
+    slots: Slab<Slot>,
     keys: HashMap<Bytes, Vec<Subscriber>>,
     ranges: RangeMap<Vec<Subscriber>>,
     /// Streams with events in the current batch.
@@ -108,7 +108,7 @@ impl Hub {
         let lost = inner.notified + 1;
         self.scans.clear();
         let mut bells = Vec::new();
-        for slot in inner.slots.iter_mut().flatten() {
+        for (_, slot) in &mut inner.slots {
             for subscription in 0..slot.staged.is_live.len() {
                 slot.staged.add_gap(subscription as u32, lost);
             }
@@ -149,22 +149,13 @@ impl Hub {
     /// Registers a stream and returns its slot.
     pub(super) fn add_stream(&self, queue: Arc<Queue>) -> u32 {
         self.counters.streams.fetch_add(1, Ordering::Relaxed);
-        let slot = Some(Slot { queue, staged: Staged::default() });
-        let mut inner = lock(&self.inner);
-        if let Some(at) = inner.free.pop() {
-            inner.slots[at as usize] = slot;
-            return at;
-        }
-        inner.slots.push(slot);
-        (inner.slots.len() - 1) as u32
+        lock(&self.inner).slots.insert(Slot { queue, staged: Staged::default() }) as u32
     }
 
     /// Removes a stream that has no subscriptions.
     pub(super) fn remove_stream(&self, slot: u32) {
         self.counters.streams.fetch_sub(1, Ordering::Relaxed);
-        let mut inner = lock(&self.inner);
-        inner.slots[slot as usize] = None;
-        inner.free.push(slot);
+        lock(&self.inner).slots.remove(slot as usize);
     }
 
     /// Adds a range of a stream. Events from the returned revision on go through its queue.
@@ -202,7 +193,7 @@ impl Inner {
     /// queues.
     fn route(&mut self, event: &Arc<Event>) {
         let mut stage = |to: &Subscriber| {
-            let slot = self.slots[to.slot as usize].as_mut().expect("a subscriber has a slot");
+            let slot = &mut self.slots[to.slot as usize];
             let staged = &mut slot.staged;
             if !staged.is_live[to.subscription as usize] {
                 return;
@@ -226,7 +217,7 @@ impl Inner {
         let mut copies = Copies::default();
         let mut bells = Vec::new();
         for at in self.touched.drain(..) {
-            let slot = self.slots[at as usize].as_mut().expect("a touched stream has a slot");
+            let slot = &mut self.slots[at as usize];
             let appended = slot.queue.append(&mut slot.staged, &mut copies);
             queued += appended.events as i64;
             if appended.signal {
@@ -237,8 +228,7 @@ impl Inner {
     }
 
     fn set_live(&mut self, subscriber: Subscriber, is_live: bool) {
-        let slot = self.slots[subscriber.slot as usize].as_mut().expect("a subscriber has a slot");
-        let flags = &mut slot.staged.is_live;
+        let flags = &mut self.slots[subscriber.slot as usize].staged.is_live;
         let number = subscriber.subscription as usize;
         flags.resize(flags.len().max(number + 1), false);
         flags[number] = is_live;

@@ -121,7 +121,7 @@ impl StreamState {
         }
         self.progress.next_tick_ms = now_ms + self.config.progress_interval_ms;
         for (&id, &at) in &self.ids {
-            let watcher = self.watchers[at as usize].as_mut().expect("an id leads to a watcher");
+            let watcher = &mut self.watchers[at as usize];
             match watcher.periodic {
                 Periodic::Off => {}
                 Periodic::Quiet => _ = self.progress.due.insert(id),

@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use etch_api::KeyRange;
+use slab::Slab;
 
 /// The index that stands for a missing child, or for an empty tree.
 const NIL: u32 = u32::MAX;
@@ -21,16 +22,15 @@ struct Node<V> {
     farthest: u32,
 }
 
-/// An AVL tree in one vector; links are indexes.
+/// An AVL tree in one slab; links are indexes.
 pub(super) struct RangeMap<V> {
-    nodes: Vec<Node<V>>,
-    free: Vec<u32>,
+    nodes: Slab<Node<V>>,
     root: u32,
 }
 
 impl<V> Default for RangeMap<V> {
     fn default() -> Self {
-        Self { nodes: Vec::new(), free: Vec::new(), root: NIL }
+        Self { nodes: Slab::new(), root: NIL }
     }
 }
 
@@ -121,21 +121,16 @@ impl<V: Default> RangeMap<V> {
     }
 
     fn new_node(&mut self, start: &Bytes, end: Option<&Bytes>) -> u32 {
-        let mut node = Node {
+        let at = self.nodes.vacant_key() as u32;
+        self.nodes.insert(Node {
             start: start.clone(),
             end: end.cloned(),
             value: V::default(),
             left: NIL,
             right: NIL,
             height: 1,
-            farthest: NIL,
-        };
-        let at = self.free.pop().unwrap_or(self.nodes.len() as u32);
-        node.farthest = at;
-        match self.nodes.get_mut(at as usize) {
-            Some(place) => *place = node,
-            None => self.nodes.push(node),
-        }
+            farthest: at,
+        });
         at
     }
 
@@ -180,7 +175,7 @@ impl<V: Default> RangeMap<V> {
                 self.balance(at)
             }
             Ordering::Equal => {
-                self.discard(at);
+                self.nodes.remove(at as usize);
                 if right == NIL {
                     return left;
                 }
@@ -190,15 +185,6 @@ impl<V: Default> RangeMap<V> {
                 self.balance(first)
             }
         }
-    }
-
-    /// Clears a node, so that a free slot keeps no memory alive.
-    fn discard(&mut self, at: u32) {
-        let node = &mut self.nodes[at as usize];
-        node.value = V::default();
-        node.start = Bytes::new();
-        node.end = None;
-        self.free.push(at);
     }
 
     /// Removes the first node of a subtree. Returns the new root and that node.
@@ -334,7 +320,7 @@ mod tests {
             map.remove(&range);
         }
         assert!(map.is_empty());
-        assert_eq!(map.free.len(), map.nodes.len());
+        assert!(map.nodes.is_empty());
     }
 
     #[test]

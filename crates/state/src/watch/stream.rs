@@ -11,6 +11,7 @@ use etch_api::pb::etcdserverpb::WatchCreateRequest;
 use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::{Error, KeyRange, Status};
 use etch_mutant::mutant;
+use slab::Slab;
 
 use super::hub::Hub;
 use super::progress::{Periodic, Progress};
@@ -122,8 +123,7 @@ pub struct StreamState {
     pub(super) slot: u32,
     pub(super) queue: Arc<Queue>,
     pub(super) config: StreamConfig,
-    pub(super) watchers: Vec<Option<Watcher>>,
-    free: Vec<u32>,
+    pub(super) watchers: Slab<Watcher>,
     pub(super) ids: BTreeMap<i64, u32>,
     next_id: i64,
     /// Ids of watchers that a compaction ended, until the client cancels them too.
@@ -171,8 +171,7 @@ impl StreamState {
             queue,
             progress: Progress::new(now_ms + config.progress_interval_ms),
             config,
-            watchers: Vec::new(),
-            free: Vec::new(),
+            watchers: Slab::new(),
             ids: BTreeMap::new(),
             next_id: 0,
             ended: BTreeSet::new(),
@@ -406,11 +405,7 @@ impl StreamState {
             (watcher.next, watcher.resumes_at) = (revision + 1, revision);
         }
         let next = watcher.next;
-        let at = self.free.pop().unwrap_or(self.watchers.len() as u32);
-        match self.watchers.get_mut(at as usize) {
-            Some(place) => *place = Some(watcher),
-            None => self.watchers.push(Some(watcher)),
-        }
+        let at = self.watchers.insert(watcher) as u32;
         self.ids.insert(id, at);
         match subscription {
             Some(subscription) if next > revision => self.add_synced(at, subscription),
@@ -425,11 +420,11 @@ impl StreamState {
     }
 
     pub(super) fn watcher(&self, at: u32) -> &Watcher {
-        self.watchers[at as usize].as_ref().expect("a watcher in use is in its place")
+        &self.watchers[at as usize]
     }
 
     pub(super) fn watcher_mut(&mut self, at: u32) -> &mut Watcher {
-        self.watchers[at as usize].as_mut().expect("a watcher in use is in its place")
+        &mut self.watchers[at as usize]
     }
 
     /// Removes a watcher whose id is already unregistered.
@@ -444,8 +439,7 @@ impl StreamState {
             }
         }
         self.progress.watcher_removed(self.watcher(at).periodic);
-        self.watchers[at as usize] = None;
-        self.free.push(at);
+        self.watchers.remove(at as usize);
         self.hub.counters().watchers.fetch_sub(1, Ordering::Relaxed);
     }
 
