@@ -176,7 +176,7 @@ fn with_suffix(target: &Path, suffix: &str) -> PathBuf {
     path.into()
 }
 
-fn directory_of(target: &Path) -> &Path {
+pub fn directory_of(target: &Path) -> &Path {
     target.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 

@@ -2,6 +2,7 @@
 //! metrics file.
 
 use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -12,7 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use time::UtcDateTime;
 
-use crate::download::{SUFFIX, target_of};
+use crate::download::{directory_of, target_of};
 
 /// The pattern of a backup's file name, in which `0` stands for any digit. Files with other names are never
 /// touched.
@@ -93,15 +94,13 @@ pub fn write_metrics(path: &Path, source: u64) -> anyhow::Result<()> {
         "# HELP {NAME} Unix time of the last successful backup.\n# TYPE {NAME} gauge\n\
          {NAME}{{server_id=\"{source:x}\"}} {now}\n"
     );
-    let mut part = path.as_os_str().to_owned();
-    part.push(SUFFIX);
-    let written = fs::write(&part, text)
-        .and_then(|()| fs::set_permissions(&part, Permissions::from_mode(0o644)))
-        .and_then(|()| fs::rename(&part, path));
-    written.map_err(|e| {
-        let _ = fs::remove_file(&part);
-        anyhow!(go::io_error("write", path, &e))
-    })
+    let write = || -> io::Result<File> {
+        let mut file = tempfile::NamedTempFile::new_in(directory_of(path))?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+        Ok(file.persist(path)?)
+    };
+    write().map(drop).map_err(|e| anyhow!(go::io_error("write", path, &e)))
 }
 
 #[cfg(test)]
