@@ -26,9 +26,9 @@ const byteOrderMark = "\ufeff"
 // joined is what `cat` makes of two files if the first has no final line break.
 func joined(first, second string) string { return strings.TrimSpace(first) + second }
 
-// skippedAt is the warning about a certificate that follows the text `before` in a file.
-func skippedAt(path, before string) string {
-	return fmt.Sprintf("%s:%d: the certificate in this line is not read", path, strings.Count(before, "\n")+1)
+// oneSkipped is the warning about a file of which one certificate is not read.
+func oneSkipped(path string, certificates int) string {
+	return fmt.Sprintf("%s: %d of %d PEM blocks can be read", path, certificates-1, certificates)
 }
 
 func awaitLogged(t testing.TB, log *harness.Log, want string) {
@@ -49,7 +49,7 @@ func showTo(s *harness.Server, config *tls.Config, shown tls.Certificate) ([]*x5
 	return answer.TLS.PeerCertificates, err
 }
 
-// A member starts with a faulty chain if etcd does, and names the line in either case.
+// A member starts with a faulty chain if etcd does, and names the file in either case.
 func TestCertificateChainWithFaults(t *testing.T) {
 	t.Parallel()
 	ca := harness.NewAuthority(t, "ours")
@@ -82,9 +82,10 @@ func TestCertificateChainWithFaults(t *testing.T) {
 			if err := ours.AwaitReady(); (err == nil) != starts {
 				t.Errorf("etcd starts: %v; etch: %v", starts, err)
 			}
-			awaitLogged(t, ours.Log, skippedAt(chain, before))
+			warning := oneSkipped(chain, strings.Count(text, "BEGIN"))
+			awaitLogged(t, ours.Log, warning)
 			out, err := harness.Run(t, "", append([]string{harness.Programs["etch"], "--check-config"}, ours.Flags()...)...)
-			if (err == nil) != starts || !strings.Contains(out, skippedAt(chain, before)) {
+			if (err == nil) != starts || !strings.Contains(out, warning) {
 				t.Errorf("--check-config: %v\n%s", err, out)
 			}
 		})
@@ -104,20 +105,20 @@ func TestCertificateFilesWithFaultsAtAReload(t *testing.T) {
 		return showTo(s, ca.TLSConfig(t, harness.Identity{}), harness.OK[tls.Certificate](t)(tls.LoadX509KeyPair(id.Cert, id.Key)))
 	}
 
-	for _, before := range []string{strings.TrimSpace(root), root + byteOrderMark} {
+	for i, before := range []string{strings.TrimSpace(root), root + root + byteOrderMark} {
 		harness.Renew(t, trusted, []byte(before+harness.FileText(t, appended.File)))
 		if _, err := showFrom(appended); err == nil {
 			t.Error("the skipped CA is trusted")
 		}
 		harness.OK[[]*x509.Certificate](t)(showFrom(ca))
-		awaitLogged(t, s.Log, skippedAt(trusted, before))
+		awaitLogged(t, s.Log, oneSkipped(trusted, 2+i))
 	}
 
 	harness.Renew(t, chain, []byte(joined(leaf, root)))
 	if shown := harness.OK[[]*x509.Certificate](t)(showFrom(ca)); len(shown) != 2 {
 		t.Errorf("the server shows %d certificates after the reload", len(shown))
 	}
-	awaitLogged(t, s.Log, `"error":"`+skippedAt(chain, strings.TrimSpace(leaf)))
+	awaitLogged(t, s.Log, `"error":"`+oneSkipped(chain, 2))
 
 	// The other programs go on with such files, and warn.
 	client := ca.Sign(t, "", nil)
@@ -126,13 +127,13 @@ func TestCertificateFilesWithFaultsAtAReload(t *testing.T) {
 	flags := []string{"--endpoints=https://" + s.Endpoint(), "--cacert=" + trusted, "--cert=" + cert, "--key=" + client.Key}
 	out, err := harness.Run(t, "", append([]string{harness.AsEtcdctl(t), "get", "k", "--dial-timeout=1m", "--command-timeout=1m"}, flags...)...)
 	proxy := harness.StartGrpcProxy(t, flags...)
-	for _, want := range []string{skippedAt(trusted, root), skippedAt(cert, own)} {
+	for _, want := range []string{oneSkipped(trusted, 3), oneSkipped(cert, 2)} {
 		if err != nil || !strings.Contains(out, want) {
 			t.Errorf("etcdctl: %v\n%s", err, out)
 		}
 		awaitLogged(t, proxy.Log, want)
 	}
-	if out, _ := harness.Run(t, "", harness.Programs["etch"], "--check-config", "--discovery-cacert="+trusted); !strings.Contains(out, skippedAt(trusted, root)) {
+	if out, _ := harness.Run(t, "", harness.Programs["etch"], "--check-config", "--discovery-cacert="+trusted); !strings.Contains(out, oneSkipped(trusted, 3)) {
 		t.Errorf("--discovery-cacert: %s", out)
 	}
 }

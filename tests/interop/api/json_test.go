@@ -217,6 +217,7 @@ func TestJSONTable(t *testing.T) {
 		{"POST", "/v3/kv/range?x=1", `{"key":"Zm9v"}`},
 		{"POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Grpc-Timeout", "5x"},
 		{"POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Grpc-Timeout", "5S"},
+		{"POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Grpc-Timeout", "50000000000n"},
 		{"POST", "/v3/kv/range", `{"key":"Zm9v"}`, "Grpc-Timeout", ""},
 		{"POST", "/v3/watch", `{"create_request":{"key":"Zm9v"}}`, "Grpc-Timeout", "5S"},
 		{"POST", "/v3/election/observe", `{"name":"bm9ib2R5"}`, "Grpc-Timeout", "2S"},
@@ -459,7 +460,13 @@ func TestJSONWebSocket(t *testing.T) {
 		say(websocket.TextMessage, `{"cancel_request":`)
 		say(websocket.TextMessage, `{"watch_id":"1"}}`)
 		read()
-		askJSON(s, "POST", "/v3/kv/put", `{"key":"dzE=","value":"`+harness.B64(strings.Repeat("long", 50_000))+`"}`)
+		askJSON(s, "POST", "/v3/kv/put", `{"key":"dzE=","value":"`+harness.B64(strings.Repeat("long", 250_000))+`"}`)
+		read()
+		ws.SetPongHandler(func(data string) error {
+			out += fmt.Sprintln("pong", data)
+			return ws.WriteMessage(websocket.CloseMessage, websocket.FormatCloseMessage(websocket.CloseGoingAway, ""))
+		})
+		say(websocket.PingMessage, "there?")
 		read()
 		return out
 	})

@@ -88,24 +88,17 @@ func TestManualChecksTheSettingsOfTheService(t *testing.T) {
 
 func TestOnePasswordFileServesAllPrograms(t *testing.T) {
 	t.Parallel()
-	for name, row := range map[string]struct{ password, text string }{
-		"byte order mark": {"secret", "\ufeffsecret \r\n"},
-		"spaces":          {" secret ", " secret \n"},
-		"second line":     {"secret", "secret\nuser: root \n"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			c, path := harness.RunCluster(t, []string{"etch"}, "--bcrypt-cost=4"), harness.File(t, t.TempDir(), "password", row.text)
-			c.EnableAuth(t, row.password)
-			endpoints := "--endpoints=" + c.Members[0].OwnEndpoint()
-			harness.ClusterPrints(t, c, 0, "root has this password", "check-auth", endpoints, "--password-file="+path)
-			harness.StartGrpcProxy(t, endpoints, "--user=root", "--password-file="+path, "--resolver-prefix=proxies", "--resolver-ttl=60").
-				Await(t, "registered session with lease")
-			i := c.Place(t, "etch")
-			c.Relaunch(t, i, "--initial-cluster="+c.List(0, i), "--auto-join-password-file="+path)
-			c.AwaitVoters(t, c.Places())
-		})
-	}
+	c, dir := harness.RunCluster(t, []string{"etch"}, "--bcrypt-cost=4"), t.TempDir()
+	c.EnableAuth(t, "correct horse")
+	endpoints, path := "--endpoints="+c.Members[0].OwnEndpoint(), harness.File(t, dir, "password", "\ufeff correct horse \r\n\n")
+	harness.ClusterPrints(t, c, 0, "root has this password", "check-auth", endpoints, "--password-file="+path)
+	longer := harness.File(t, dir, "longer", "correct horse\nuser: root\n")
+	harness.ClusterPrints(t, c, 1, "authentication failed", "check-auth", endpoints, "--password-file="+longer)
+	harness.StartGrpcProxy(t, endpoints, "--user=root", "--password-file="+path, "--resolver-prefix=proxies", "--resolver-ttl=60").
+		Await(t, "registered session with lease")
+	i := c.Place(t, "etch")
+	c.Relaunch(t, i, "--initial-cluster="+c.List(0, i), "--auto-join-password-file="+path)
+	c.AwaitVoters(t, c.Places())
 }
 
 func TestUserAddTakesAWholeFileButOneWordOfItsInput(t *testing.T) {
