@@ -165,8 +165,7 @@ impl StreamState {
     ) -> io::Result<Step> {
         let range = self.watcher(at).range.clone();
         let subscription = self.subscribe(&range);
-        let joined = self.subscriptions[subscription as usize].as_ref();
-        let since = joined.expect("a subscription was just made").since;
+        let since = self.subscriptions[subscription as usize].since;
         let mut first = since.max(self.delivered + 1);
         mutant!(RaceJoinSkipsHistory, first = self.watcher(at).next);
         let step = self.read(at, first - 1, source, left, out).map(|compacted| match compacted {

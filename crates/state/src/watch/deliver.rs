@@ -35,8 +35,7 @@ impl StreamState {
         // staged.
         let mut touched: Vec<u32> = Vec::new();
         if self.retry {
-            let all = self.subscriptions.iter().enumerate();
-            let staged = all.filter(|(_, s)| s.as_ref().is_some_and(|s| !s.events.is_empty()));
+            let staged = self.subscriptions.iter().filter(|(_, s)| !s.events.is_empty());
             touched.extend(staged.map(|(at, _)| at as u32));
             self.flush(&touched, source, out)?;
             touched.clear();
@@ -65,7 +64,7 @@ impl StreamState {
             used += WEIGHT_MIN;
             // The subscription may be gone, or another one may have its number by now.
             let at = delivery.subscription;
-            let Some(subscription) = &mut self.subscriptions[at as usize] else { continue };
+            let Some(subscription) = self.subscriptions.get_mut(at as usize) else { continue };
             if revision < subscription.since {
                 continue;
             }
@@ -104,8 +103,7 @@ impl StreamState {
         out: &mut Vec<OutMessage>,
     ) -> io::Result<()> {
         for &at in touched {
-            let subscription = self.subscriptions[at as usize].as_mut();
-            let subscription = subscription.expect("a touched subscription is in its place");
+            let subscription = &mut self.subscriptions[at as usize];
             let mut batches = Vec::with_capacity(subscription.members.len());
             for (shape, members) in &subscription.members {
                 let events = Events::Live(&subscription.events);
@@ -144,39 +142,33 @@ impl StreamState {
         if let Some(&at) = self.by_range.get(range) {
             return at;
         }
-        let fresh = self.subscriptions.len() as u32;
-        let at = self.free_subscriptions.pop().unwrap_or(fresh);
-        let subscription = Subscription {
+        let at = self.subscriptions.vacant_key() as u32;
+        self.subscriptions.insert(Subscription {
             range: range.clone(),
             since: self.hub.subscribe(self.slot, at, range),
             members: Vec::new(),
             count: 0,
             events: Vec::new(),
-        };
-        if at == fresh {
-            self.subscriptions.push(Some(subscription));
-        } else {
-            self.subscriptions[at as usize] = Some(subscription);
-        }
+        });
         self.by_range.insert(range.clone(), at);
         at
     }
 
     /// Drops an unused subscription.
     pub(super) fn release(&mut self, at: u32) {
-        let place = &mut self.subscriptions[at as usize];
-        let Some(subscription) = place.take_if(|s| s.count == 0) else { return };
+        if self.subscriptions.get(at as usize).is_none_or(|s| s.count > 0) {
+            return;
+        }
+        let subscription = self.subscriptions.remove(at as usize);
         debug_assert!(subscription.members.is_empty(), "a watcher would lose its subscription");
         self.hub.unsubscribe(self.slot, std::iter::once((at, &subscription.range)));
         self.by_range.remove(&subscription.range);
-        self.free_subscriptions.push(at);
     }
 
     /// Adds a watcher to a subscription, which makes it synced.
     pub(super) fn add_synced(&mut self, at: u32, subscription: u32) {
         let &Watcher { shape, next, .. } = self.watcher(at);
-        let joined = self.subscriptions[subscription as usize].as_mut();
-        let joined = joined.expect("a subscription in use is in its place");
+        let joined = &mut self.subscriptions[subscription as usize];
         debug_assert!(joined.since <= next, "invariant I9: a watcher would miss events");
         joined.count += 1;
         let group = match joined.members.iter().position(|(other, _)| *other == shape) {
@@ -195,8 +187,7 @@ impl StreamState {
     /// Removes a watcher from its subscription.
     pub(super) fn remove_synced(&mut self, subscription: u32, at: u32, place: u32) {
         let shape = self.watcher(at).shape;
-        let left = self.subscriptions[subscription as usize].as_mut();
-        let left = left.expect("a subscription in use is in its place");
+        let left = &mut self.subscriptions[subscription as usize];
         left.count -= 1;
         let group = left.members.iter().position(|(other, _)| *other == shape);
         let group = group.expect("a member's shape has a group");
@@ -218,7 +209,7 @@ impl StreamState {
         debug_assert!(self.inbox.is_empty(), "invariant I9: events before a gap would be lost");
         for gap in std::mem::take(&mut self.gaps) {
             // The subscription may be gone, or a newer subscription may have its number by now.
-            let subscription = self.subscriptions[gap.subscription as usize].as_mut();
+            let subscription = self.subscriptions.get_mut(gap.subscription as usize);
             let Some(subscription) = subscription.filter(|s| s.since <= gap.from) else { continue };
             let members = std::mem::take(&mut subscription.members);
             subscription.count = 0;

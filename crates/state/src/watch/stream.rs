@@ -128,8 +128,7 @@ pub struct StreamState {
     next_id: i64,
     /// Ids of watchers that a compaction ended, until the client cancels them too.
     pub(super) ended: BTreeSet<i64>,
-    pub(super) subscriptions: Vec<Option<Subscription>>,
-    pub(super) free_subscriptions: Vec<u32>,
+    pub(super) subscriptions: Slab<Subscription>,
     pub(super) by_range: HashMap<KeyRange, u32>,
     /// Watchers that read history.
     pub(super) unsynced: VecDeque<u32>,
@@ -175,8 +174,7 @@ impl StreamState {
             ids: BTreeMap::new(),
             next_id: 0,
             ended: BTreeSet::new(),
-            subscriptions: Vec::new(),
-            free_subscriptions: Vec::new(),
+            subscriptions: Slab::new(),
             by_range: HashMap::new(),
             unsynced: VecDeque::new(),
             inbox: Vec::new(),
@@ -452,8 +450,7 @@ impl StreamState {
 
 impl Drop for StreamState {
     fn drop(&mut self) {
-        let all = self.subscriptions.iter().enumerate();
-        let all = all.filter_map(|(at, s)| s.as_ref().map(|s| (at as u32, &s.range)));
+        let all = self.subscriptions.iter().map(|(at, s)| (at as u32, &s.range));
         self.hub.unsubscribe(self.slot, all);
         self.hub.remove_stream(self.slot);
         for _ in 0..self.unsynced.len() {

@@ -102,7 +102,7 @@ fn a_stream_frees_its_buffers_after_a_burst() {
         assert!(b.stream.inbox.capacity() <= KEPT_CAPACITY);
         b.poll();
     }
-    assert!(b.stream.subscriptions[0].as_ref().unwrap().events.capacity() <= KEPT_CAPACITY);
+    assert!(b.stream.subscriptions[0].events.capacity() <= KEPT_CAPACITY);
 }
 
 #[test]
