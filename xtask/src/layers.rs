@@ -11,7 +11,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "memory health auth usage repair_log tls state commands replica_state join_state role http slow_requests vitals watchdog traces shared status stop judgment limits_thread calls services console ports \
+        "memory health auth usage repair_log tls state commands replica_state join_state role http slow_requests vitals watchdog traces shared status stop judgment limits_thread resources calls services console ports \
          gauges archive run host room manual auto_join replica start features server cluster",
     ),
 ];

@@ -8,16 +8,19 @@ mod lines;
 mod process;
 mod replicas;
 mod resources;
+mod shortages;
 #[cfg(test)]
 mod tests;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Serialize;
 
-pub use self::checks::{Archive, Certificate, Checks, FailedCopies, RepairTest, Replica, Vitals};
+pub use self::checks::{
+    Archive, Certificate, Checks, FailedCopies, RepairTest, Replica, Resources, Vitals, Volume,
+};
 pub use self::lines::Line;
 pub use self::view::View;
 use crate::{MemberStatus, Survey};
@@ -30,8 +33,6 @@ pub struct Evidence {
     /// The status that etcd members, which have no status page, reported on their client ports.
     /// These values have no member table.
     pub etcds: BTreeMap<String, MemberStatus>,
-    /// The members whose recent WAL syncs were slow. Detecting this takes two surveys.
-    pub slow_disks: BTreeSet<String>,
 }
 
 /// The severity of a finding, ordered from most to least severe.
@@ -132,6 +133,7 @@ pub fn judge(survey: &Survey, evidence: &Evidence) -> Judgment {
     process::judge(&view, &mut judgment);
     cluster::judge(&view, &mut judgment);
     judgment.findings.extend(survey.auth_warning());
+    shortages::judge(&view, &mut judgment);
     resources::judge(&view, &mut judgment);
     replicas::judge(&view, &mut judgment);
     judgment.findings.sort_by_key(|finding| (finding.member.is_none(), finding.member.clone()));

@@ -1,5 +1,6 @@
 //! Counters for the `etcd_network_*` metrics.
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -8,6 +9,8 @@ use crate::lock;
 
 /// The histogram buckets for round-trip times, in seconds.
 const ROUND_TRIP: Buckets = Buckets { first: 0.0001, count: 16 };
+/// How many round-trip times are kept for each peer. They cover a minute of probes.
+const RECENT_ROUND_TRIPS: usize = 15;
 /// The histogram buckets for the durations of snapshot transfers, in seconds.
 const SNAPSHOT: Buckets = Buckets { first: 0.1, count: 10 };
 
@@ -89,6 +92,8 @@ pub struct PeerStats {
     pub received_failures: u64,
     /// Round-trip times of probes.
     pub round_trips: Histogram,
+    /// Round-trip times of the last 15 probes that the peer has answered, newest first.
+    pub recent_round_trips: Vec<Duration>,
     /// Snapshots sent to the peer.
     pub snapshots_sent: Transfers,
     /// Snapshots received from the peer.
@@ -120,6 +125,7 @@ pub(crate) struct Counters {
 #[derive(Debug)]
 struct Locked {
     round_trips: Histogram,
+    recent_round_trips: VecDeque<Duration>,
     sent: Transfers,
     received: Transfers,
 }
@@ -134,7 +140,12 @@ pub(crate) enum Direction {
 impl Counters {
     pub(crate) fn new(member: u64) -> Counters {
         let round_trips = Histogram::new(ROUND_TRIP);
-        let locked = Locked { round_trips, sent: Transfers::new(), received: Transfers::new() };
+        let locked = Locked {
+            round_trips,
+            recent_round_trips: VecDeque::new(),
+            sent: Transfers::new(),
+            received: Transfers::new(),
+        };
         Counters {
             member,
             is_peer: AtomicBool::default(),
@@ -149,7 +160,10 @@ impl Counters {
     }
 
     pub(crate) fn observe_round_trip(&self, time: Duration) {
-        lock(&self.locked).round_trips.observe(time);
+        let mut locked = lock(&self.locked);
+        locked.round_trips.observe(time);
+        locked.recent_round_trips.push_front(time);
+        locked.recent_round_trips.truncate(RECENT_ROUND_TRIPS);
     }
 
     pub(crate) fn snapshot_begins(&self, direction: Direction) {
@@ -182,6 +196,7 @@ impl Counters {
             received_bytes: self.received_bytes.load(Relaxed),
             received_failures: self.received_failures.load(Relaxed),
             round_trips: locked.round_trips.clone(),
+            recent_round_trips: locked.recent_round_trips.clone().into(),
             snapshots_sent: locked.sent.clone(),
             snapshots_received: locked.received.clone(),
         }

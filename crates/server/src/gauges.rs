@@ -27,6 +27,7 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
             metrics.server.cluster_healthy.set(crate::judgment::is_healthy(&shared).into());
             mvcc(metrics, &shared.member);
             limits(metrics, &shared);
+            resources(metrics, &shared);
             rest(metrics, &shared.member, &connections);
         }
     });
@@ -187,6 +188,15 @@ fn limits(metrics: &Metrics, shared: &Shared) {
     let series = |name: &String, n| ([name.clone()], i64::try_from(n).unwrap_or(i64::MAX));
     to.limits_refused.replace(counts.iter().map(|limit| series(&limit.name, limit.refused)));
     to.limits_delayed.replace(counts.iter().map(|limit| series(&limit.name, limit.delayed)));
+}
+
+fn resources(metrics: &Metrics, shared: &Shared) {
+    let to = &metrics.server;
+    let resources = shared.role.process().current().resources.clone();
+    to.cpu_throttled.set_size(resources.throttled_percent);
+    let series = |name: &String, bytes| ([name.clone()], i64::try_from(bytes).unwrap_or(i64::MAX));
+    to.disk_free.replace(resources.volumes.iter().map(|one| series(&one.directory, one.free)));
+    to.disk_size.replace(resources.volumes.iter().map(|one| series(&one.directory, one.size)));
 }
 
 fn rest(metrics: &Metrics, member: &Member, connections: &[Arc<Stats>]) {

@@ -35,6 +35,7 @@ mod limits_thread;
 mod memory;
 mod ports;
 mod process;
+mod resources;
 mod run;
 mod server;
 mod services;

@@ -52,7 +52,7 @@ use crate::process::tls::TlsFiles;
 use crate::shared::{Shared, stop_limits};
 #[cfg(feature = "tracing")]
 use crate::traces::export::{self, ExportThread};
-use crate::{gauges, judgment, limits_thread, memory, stop};
+use crate::{gauges, judgment, limits_thread, memory, resources, stop};
 
 /// How long a removed member keeps its connections to the other members, as in etcd. The others may
 /// still have to learn from it that the removal is committed.
@@ -141,6 +141,7 @@ pub fn serve(
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
     let (running, tasks) = stopped.run(&mailboxes)?;
     limits_thread::start(&shared, &config.limits_file)?;
+    resources::start(&shared, config)?;
     bind::log_open(config, member.identity.member, &member.log);
     let served = ServedPort::of(&listeners);
     let network = Vec::new();

@@ -178,13 +178,7 @@ impl Shared {
     /// The figures of the member for its status.
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
-        self.vitals.read(
-            &self.member,
-            &self.role.process().tls,
-            &self.memory,
-            self.quota(),
-            read_ms,
-        )
+        self.vitals.read(&self.member, self.role.process(), &self.memory, self.quota(), read_ms)
     }
 
     /// The quota to report. A replica enforces none, and shows that of its source.

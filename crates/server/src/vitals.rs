@@ -9,7 +9,7 @@ use etch_member::clock::unix_ms;
 use etch_member::metrics::Op;
 
 use crate::memory::Memory;
-use crate::process::tls::TlsFiles;
+use crate::process::state::Process;
 
 /// How often a member confirms with a linearizable read that it has caught up.
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ impl VitalsInputs {
     pub fn read(
         &self,
         member: &Member,
-        tls: &TlsFiles,
+        process: &Process,
         memory: &Memory,
         quota: i64,
         read_ms: u64,
@@ -40,12 +40,13 @@ impl VitalsInputs {
         let now_ms = member.clock.now_ms();
         let ops = [Op::Range, Op::ReadonlyTxn, Op::Put, Op::DeleteRange, Op::Txn];
         let requests = ops.iter().flat_map(|op| member.metrics.ops.requests(*op));
-        let expiries = tls.acceptors().flat_map(|tls| tls.expiries());
+        let expiries = process.tls.acceptors().flat_map(|tls| tls.expiries());
         let certificate =
             expiries.min_by_key(|expiry| expiry.not_after).map(|expiry| Certificate {
                 expires: u64::try_from(expiry.not_after).unwrap_or(0) * 1000,
                 subject: expiry.subject,
             });
+        let resources = process.current().resources.clone();
         Vitals {
             started: self.started_ms,
             uptime_ms: now_ms,
@@ -55,11 +56,12 @@ impl VitalsInputs {
             quota: u64::try_from(quota).ok(),
             memory: memory.used(),
             memory_limit: Some(memory.limit()).filter(|limit| *limit > 0),
-            lost_trust: tls.acceptors().find_map(|tls| tls.lost_trust()),
+            lost_trust: process.tls.acceptors().find_map(|tls| tls.lost_trust()),
             certificate,
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
             disk_hangs: member.view.disk_hangs(),
             is_stopping: member.lifecycle.progress().is_ending(),
+            resources,
         }
     }
 }

@@ -90,6 +90,8 @@ pub struct Replica {
     /// Whether the replica is stopping. The field is left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
+    /// The replica's free disk space and CPU time.
+    pub resources: Resources,
 }
 
 /// A replica's consecutive attempts to copy the database and catch up, which have all failed.
@@ -152,10 +154,40 @@ pub struct Vitals {
     /// Whether the member is stopping. The field is left out if it is false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
+    /// The recent state of the member's disk, CPU and network.
+    pub resources: Resources,
+}
+
+/// The recent state of the disk, the CPU and the network of a process. The process reports slow
+/// syncs and links only if they last.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Resources {
+    /// The file system of the data, followed by that of the WAL if it is another one.
+    pub volumes: Vec<Volume>,
+    /// The share of the last 30 s in which a CPU limit has throttled the process.
+    pub throttled_percent: u64,
+    /// The typical duration of the slow WAL syncs, if syncs keep being slow.
+    pub slow_sync_ms: Option<u64>,
+    /// The ID of each member to which round trips keep being slow, and their typical duration in
+    /// milliseconds.
+    pub slow_links: Vec<(u64, u64)>,
+}
+
+/// A file system on which a process stores data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Volume {
+    /// `data` or `wal`.
+    pub directory: String,
+    /// The bytes that a process without privileges can still write.
+    pub free: u64,
+    /// The size in bytes.
+    pub size: u64,
 }
 
 /// A certificate in use.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificate {
     /// The certificate's subject, such as `CN=m1`.

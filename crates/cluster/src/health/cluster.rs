@@ -3,7 +3,7 @@
 
 use super::{Judgment, Level, View};
 use crate::survey::label;
-use crate::{Mode, ProbeResult, ReasonKind, State, check_may_create, majority};
+use crate::{Mode, ProbeResult, ReasonKind, State, check_may_create, enumerate, majority};
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     let splits = view.splits();
@@ -134,9 +134,10 @@ fn list(view: &View<'_>, out: &mut Judgment) {
 }
 
 fn alarms(view: &View<'_>, out: &mut Judgment) {
+    let mut without_space = Vec::new();
     for reported @ (id, alarm) in view.alarms() {
+        let owner = view.name_of(*id).unwrap_or_else(|| format!("{id:x}"));
         if view.may_be_disarmed(reported) {
-            let owner = view.name_of(*id).unwrap_or_else(|| format!("{id:x}"));
             let text = format!(
                 "Only lagging members report the alarm {alarm} of {owner}, so it may be disarmed."
             );
@@ -145,17 +146,40 @@ fn alarms(view: &View<'_>, out: &mut Judgment) {
             );
             continue;
         }
+        if alarm == "NOSPACE" {
+            without_space.push(owner);
+            continue;
+        }
         let finding = match view.name_of(*id) {
             Some(name) => out
                 .problem(format!("the member has the alarm {alarm}, so the cluster refuses writes"))
                 .about(&name),
             None => out.problem(format!("Member {id:x} has raised the alarm {alarm}.")),
         };
-        finding.emergency_if(true).advise(match alarm.as_str() {
-            "NOSPACE" => "Compact or raise the quota, and defragment members that run etcd. Then run `etchctl alarm disarm`.",
-            _ => "The alarm can name an intact member. Before you replace a member, run `etchctl endpoint hashkv --cluster`.",
-        });
+        finding.emergency_if(true).advise(
+            "The alarm can name an intact member. Before you replace a member, run `etchctl endpoint hashkv --cluster`.",
+        );
     }
+    if !without_space.is_empty() {
+        without_space.sort();
+        no_space(view, &without_space, out);
+    }
+}
+
+/// Reports the alarm `NOSPACE` once, however many members have raised it.
+fn no_space(view: &View<'_>, names: &[String], out: &mut Judgment) {
+    let text = format!(
+        "The space quota is full (alarm NOSPACE of {}), so the cluster refuses writes.",
+        enumerate(names)
+    );
+    let has_etcd = view.processes.iter().any(|(_, answer)| matches!(answer, ProbeResult::Etcd(_)));
+    out.problem(text).emergency_if(true).advise(if has_etcd {
+        "Run `etchctl usage` to see what takes the space. Delete keys, compact the history and defragment the members \
+         that run etcd, or raise --quota-backend-bytes. Then run `etchctl alarm disarm`."
+    } else {
+        "Run `etchctl usage` to see what takes the space. Delete keys and compact the history, or raise \
+         --quota-backend-bytes. The alarm then clears itself, unless etcd or a client has raised it."
+    });
 }
 
 /// Adds a note about the checks that etcd does not support. The health of a mixed cluster depends

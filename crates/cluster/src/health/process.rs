@@ -251,6 +251,10 @@ fn self_repair(view: &View<'_>, status: &Status, out: &mut Judgment) {
         );
         return;
     };
+    // A nearly full disk is an obstacle too, but has a finding of its own.
+    if checks.vitals.as_ref().is_some_and(|vitals| vitals.resources.nearly_full().is_some()) {
+        return;
+    }
     for why in &test.obstacles {
         out.add(level, format!("the member cannot repair itself: {why}"));
     }

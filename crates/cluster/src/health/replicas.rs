@@ -3,6 +3,7 @@
 //! The cluster does not depend on replicas, so a replica never makes it unhealthy. Replicas without
 //! a source are not judged, because a member may not know of them.
 
+use super::shortages::{MAKE_ROOM, RAISE_LIMIT};
 use super::{Judgment, Level, Replica, View};
 use crate::Survey;
 
@@ -31,8 +32,12 @@ fn distinct<'a>(replicas: impl Iterator<Item = &'a Replica>) -> Vec<Replica> {
 }
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
-    for Replica { name, revision, lag_ms, failed_copies, kept_files, .. } in view.survey.replicas()
-    {
+    for replica in view.survey.replicas() {
+        let Replica { name, revision, lag_ms, failed_copies, kept_files, resources, .. } = replica;
+        if let Some(volume) = resources.nearly_full() {
+            let text = format!("On the replica {name}, {}.", volume.describe());
+            out.add(Level::Warning, text).advise(MAKE_ROOM);
+        }
         if !kept_files.is_empty() {
             let files = kept_files.join(" and ");
             out.add(Level::Warning, format!("The replica {name} keeps earlier data in {files}."))
@@ -46,6 +51,9 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
             out.add(Level::Warning, text);
         } else if revision == 0 {
             out.add(Level::Note, format!("The replica {name} copies the database."));
+        } else if resources.is_throttled() {
+            out.add(Level::Warning, format!("A CPU limit throttles the replica {name}."))
+                .advise(RAISE_LIMIT);
         } else if lag_ms > LAG_MAX_MS {
             out.add(Level::Warning, format!("The replica {name} is {} s behind.", lag_ms / 1000))
                 .advise("Check its process, its disk, and the link to its source.");

@@ -1,8 +1,10 @@
-//! Health checks of load, space, certificates and the archive, with the thresholds of
+//! Health checks of lag, memory, the quota, certificates and the archive, with the thresholds of
 //! `docs/monitoring/alerts.yaml`. Conditions that vary with the load are only warnings.
 
-use super::{Certificate, Judgment, Level, View, Vitals};
-use crate::Mode;
+use std::collections::BTreeMap;
+
+use super::{Certificate, Judgment, Level, View};
+use crate::{Mode, enumerate};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -13,61 +15,75 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (url, member) in view.members() {
         let name = view.name(url);
         let lag = view.lag(member);
-        if lag > MAX_LAG {
+        let vitals = view.vitals(url);
+        // A shortage that explains the lag has a finding of its own.
+        if lag > MAX_LAG && !vitals.is_some_and(|vitals| vitals.resources.is_slow()) {
             let finding = out.add(Level::Warning, format!("the member is {lag} entries behind"));
             finding.about(&name).advise("If this lasts, check its disk and network.");
         }
-        if view.evidence.slow_disks.contains(url) {
-            let finding = out.add(Level::Warning, "the member's disk is slow");
-            finding
-                .about(&name)
-                .advise("Give the member a faster disk, or a disk that no other program uses.");
-        }
-        let vitals = view.survey.status(url).and_then(|status| status.checks.vitals.as_ref());
         let Some(vitals) = vitals else { continue };
-        if vitals.disk_hangs {
-            let finding =
-                out.problem("a write to the disk has taken longer than the request timeout");
-            finding.about(&name).advise("Check the disk of the member.");
-        }
         if vitals.is_stopping {
             let finding = out.problem("the member is stopping");
             finding.about(&name).advise("Stop no other member until this member is back.");
         }
-        space(&name, vitals, out);
+        if vitals.memory_limit.is_some_and(|limit| vitals.memory > limit / 10 * 9) {
+            let finding = out.add(Level::Warning, "the member uses over 90 % of its memory limit");
+            finding.about(&name).advise("Give the member more memory.");
+        }
         if let Some(why) = &vitals.lost_trust {
             out.problem(why).about(&name).emergency_if(true).advise(
                 "Give the member and its clients certificates of the new CA. Until then, keep the previous CA in the \
                  file, unless its key was stolen.",
             );
         }
-        if let Some(certificate) = &vitals.certificate {
-            expiry(&name, certificate, view.evidence.now_ms, out);
-        }
     }
+    quota(view, out);
+    certificates(view, out);
     archiving_members(view, out);
     archive(view, out);
 }
 
-fn space(name: &str, vitals: &Vitals, out: &mut Judgment) {
-    if vitals.memory_limit.is_some_and(|limit| vitals.memory > limit / 10 * 9) {
-        let finding = out.add(Level::Warning, "the member uses over 90 % of its memory limit");
-        finding.about(name).advise("Give the member more memory.");
+/// Reports the members that are closest to their quota. All members have the same data, so they get
+/// one finding together.
+fn quota(view: &View<'_>, out: &mut Judgment) {
+    // The finding about the alarm says all that there is to say.
+    if view.alarms().iter().any(|(_, alarm)| alarm == "NOSPACE") {
+        return;
     }
-    let is_over =
-        |percent: u64| vitals.quota.is_some_and(|all| vitals.in_use > all / 100 * percent);
-    let thresholds = [(95, Level::Problem), (80, Level::Warning)];
-    if let Some((percent, level)) = thresholds.into_iter().find(|(percent, _)| is_over(*percent)) {
-        out.add(level, format!("the member uses over {percent} % of its space quota"))
-            .about(name)
-            .emergency_if(level == Level::Problem)
-            .advise("Compact the history, or raise --quota-backend-bytes.");
+    for (percent, level) in [(95, Level::Problem), (80, Level::Warning)] {
+        let is_over = |url: &&str| {
+            let vitals = view.vitals(url);
+            vitals.is_some_and(|v| v.quota.is_some_and(|all| v.in_use > all / 100 * percent))
+        };
+        let urls = view.members().map(|(url, _)| url).filter(is_over);
+        let names = enumerate(&urls.map(|url| view.name(url)).collect::<Vec<_>>());
+        if !names.is_empty() {
+            let text = format!("The database uses over {percent} % of the space quota on {names}.");
+            out.add(level, text).emergency_if(level == Level::Problem).advise(
+                "Run `etchctl usage` to see what takes the space. Compact the history, delete keys, or raise \
+                 --quota-backend-bytes.",
+            );
+            return;
+        }
+    }
+}
+
+/// Checks each certificate once. Members share the certificate of their CA, and often their own.
+fn certificates(view: &View<'_>, out: &mut Judgment) {
+    let mut holders: BTreeMap<&Certificate, Vec<String>> = BTreeMap::new();
+    for (url, _) in view.members() {
+        if let Some(certificate) = view.vitals(url).and_then(|vitals| vitals.certificate.as_ref()) {
+            holders.entry(certificate).or_default().push(view.name(url));
+        }
+    }
+    for (certificate, names) in holders {
+        expiry(&names, certificate, view.evidence.now_ms, out);
     }
 }
 
 /// Reports a certificate that has expired or expires soon. Some CAs issue certificates that are
 /// valid for only a day, so an upcoming expiry is only a warning.
-fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment) {
+fn expiry(names: &[String], certificate: &Certificate, now_ms: u64, out: &mut Judgment) {
     let left = certificate.expires.saturating_sub(now_ms);
     let (level, when) = match left.div_ceil(DAY_MS) {
         0 => (Level::Problem, "has expired".into()),
@@ -75,8 +91,12 @@ fn expiry(name: &str, certificate: &Certificate, now_ms: u64, out: &mut Judgment
         days @ 2..=21 => (Level::Warning, format!("expires within {days} days")),
         _ => return,
     };
-    out.add(level, format!("the member's certificate {} {when}", certificate.subject))
-        .about(name)
+    let subject = &certificate.subject;
+    let finding = match names {
+        [name] => out.add(level, format!("the member's certificate {subject} {when}")).about(name),
+        _ => out.add(level, format!("The certificate {subject} of {} {when}.", enumerate(names))),
+    };
+    finding
         .emergency_if(left < 2 * DAY_MS)
         .advise(
             "Renew the certificate. If it belongs to a CA that is no longer used, remove it from the CA file. No \

@@ -371,3 +371,97 @@ fn an_observer_does_not_expect_a_removed_member_of_its_list() {
     assert!(beside_observer(Mode::Manual).0);
     assert!(!beside_observer(Mode::AutoJoin).1.contains("no answer"));
 }
+
+/// Returns the findings about a cluster in which the members `names` have `resources`.
+fn short_of(names: &str, resources: &Resources) -> (bool, Vec<String>) {
+    let survey = with_all(|status| {
+        if names.contains(&status.name) {
+            vitals(status).resources = resources.clone();
+        }
+    });
+    let (is_healthy, text) = said(&survey);
+    (is_healthy, text.lines().map(Into::into).collect())
+}
+
+#[track_caller]
+fn expect_one(is_healthy: bool, part: &str, (found, lines): (bool, Vec<String>)) {
+    assert!(
+        found == is_healthy && lines.len() == 1 && lines[0].contains(part),
+        "{found}: {lines:?}"
+    );
+}
+
+#[test]
+fn slow_syncs_are_a_problem_only_if_they_leave_no_majority() {
+    let syncs = |ms| Resources { slow_sync_ms: Some(ms), ..Resources::default() };
+    expect_one(
+        true,
+        "c: the member's disk is slow: syncs take about 6.0 s",
+        short_of("c", &syncs(6000)),
+    );
+    expect_one(false, "about 3.0 s on b and c. Use a faster disk", short_of("bc", &syncs(3000)));
+    assert!(short_of("abc", &syncs(800)).0);
+    let one_is_down = silence(with_c(|c| vitals(c).resources = syncs(3000)), "http://b");
+    expect(false, "no majority can sync in time", one_is_down);
+}
+
+#[test]
+fn throttling_explains_slow_syncs_and_links() {
+    let throttled = |throttled_percent| Resources {
+        throttled_percent,
+        slow_sync_ms: Some(800),
+        slow_links: vec![(1, 300)],
+        ..Resources::default()
+    };
+    expect_one(
+        true,
+        "c: a CPU limit has throttled the member for 60 %",
+        short_of("c", &throttled(60)),
+    );
+    assert_eq!(short_of("c", &throttled(10)).1.len(), 2);
+}
+
+#[test]
+fn a_slow_link_is_reported_once_for_the_member_that_has_most() {
+    let links = |slow_links| Resources { slow_links, ..Resources::default() };
+    expect_one(true, "c: the link to a and b is slow", short_of("ab", &links(vec![(3, 300)])));
+    let both_ends = with_all(|status| {
+        let other = 3 - member(status).id;
+        vitals(status).resources = links(vec![(other, 300)]);
+    });
+    let text = said(&both_ends).1;
+    assert!(text.starts_with("b: the link to a is slow") && text.lines().count() == 1, "{text}");
+}
+
+#[test]
+fn a_nearly_full_disk_is_one_problem() {
+    let survey = |free| {
+        with_c(|c| {
+            let volume = Volume { directory: "data".into(), free, size: 1 << 40 };
+            (member(c).db_size, vitals(c).resources.volumes) = (500_000_000, vec![volume]);
+            let obstacles = Vec::from_iter((free < 100_000_000).then(|| "no room".into()));
+            checks(c).repair = Some(RepairTest { age_ms: 0, obstacles });
+        })
+    };
+    expect(false, "c: the disk of the data directory has 6 MB free", survey(6_000_000));
+    assert_eq!(said(&survey(6_000_000)).1.lines().count(), 1);
+    expect(true, "less than the database's size", survey(400_000_000));
+    assert_eq!(said(&survey(600_000_000)), (true, String::new()));
+}
+
+#[test]
+fn a_cause_that_all_members_share_is_one_finding() {
+    let one = |part: &str, survey| {
+        let text = said(&survey).1;
+        assert!(text.contains(part) && text.lines().count() == 1, "{text}");
+    };
+    let fill = |s: &mut Status| (vitals(s).in_use, vitals(s).quota) = (99, Some(100));
+    one("95 % of the space quota on a, b and c", with_all(fill));
+    let alarms = with_all(|status| {
+        fill(status);
+        member(status).alarms = (1..=3).map(|id| (id, "NOSPACE".into())).collect();
+    });
+    one("(alarm NOSPACE of a, b and c)", alarms);
+    let ca = Certificate { subject: "CN=ca".into(), expires: 101 * DAY_MS };
+    one("CN=ca of a, b and c expires", with_all(|s| vitals(s).certificate = Some(ca.clone())));
+}

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Checks, Evidence};
+use super::{Checks, Evidence, Vitals};
 use crate::survey::label;
 use crate::{List, MemberStatus, Mode, ProbeResult, Row, Status, Survey};
 
@@ -67,6 +67,11 @@ impl<'a> View<'a> {
     /// Returns the status of the member that runs at `url`, if the member has reported one.
     pub fn member(&self, url: &str) -> Option<&'a MemberStatus> {
         self.survey.answers.get(url)?.member().or(self.evidence.etcds.get(url))
+    }
+
+    /// Returns the vitals of the member that runs at `url`. etcd has none.
+    pub(super) fn vitals(&self, url: &str) -> Option<&'a Vitals> {
+        self.survey.status(url)?.checks.vitals.as_ref()
     }
 
     /// Looks up `url` in the member table of the process at that URL, or in the newest table if

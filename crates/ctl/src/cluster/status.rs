@@ -108,7 +108,7 @@ fn row_at<'r>(rows: &'r [Row], url: &str) -> Option<&'r Row> {
 fn report(survey: &Survey, etcds: &BTreeMap<String, Etcd>) -> Report {
     let told = etcds.iter().filter_map(|(url, etcd)| Some((url.clone(), etcd.member.clone()?)));
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000;
-    let evidence = Evidence { now_ms, etcds: told.collect(), ..Evidence::default() };
+    let evidence = Evidence { now_ms, etcds: told.collect() };
     let view = View::new(survey, &evidence);
     let judgment = judge(survey, &evidence);
     let mut members = view.lines();
@@ -164,8 +164,9 @@ a     1   leader  etch     1.2.3    0    20 kB  -
 b     2   voter   etch     1.2.3    3    20 kB  -
 c     3   voter   etcd     3.6.4    -    -      NOSPACE
 
-c: the member has the alarm NOSPACE, so the cluster refuses writes
-  Compact or raise the quota, and defragment members that run etcd. Then run `etchctl alarm disarm`.
+The space quota is full (alarm NOSPACE of c), so the cluster refuses writes.
+  Run `etchctl usage` to see what takes the space. Delete keys, compact the history and defragment
+  the members that run etcd, or raise --quota-backend-bytes. Then run `etchctl alarm disarm`.
 Not checked on c (etcd): contact with the leader, space, certificates.
 etcd reports its lag and size only on its client port, which may need --user or --cert.
 ";

@@ -80,6 +80,9 @@ area! {
         memory_limit: Gauge = gauge(), "etch_memory_limit_bytes", "The memory near which reads that need much memory are refused; 0 is none.";
         memory_used: Gauge = gauge(), "etch_memory_used_bytes", "Memory in use that counts towards the limit.";
         memory_refused: Counter = counter(), "etch_memory_refused_total", "Requests refused because the memory limit was near.";
+        cpu_throttled: Gauge = gauge(), "etch_cpu_throttled_percent", "The share of the last 30 s in which a CPU limit has throttled the process.";
+        disk_free: Gauges<1> = Gauges::new(["directory"]), "etch_disk_free_bytes", "Free space on the file system of the directory data, and of the directory wal if that is another file system.";
+        disk_size: Gauges<1> = Gauges::new(["directory"]), "etch_disk_size_bytes", "The size of the file systems in etch_disk_free_bytes.";
         cold_reads: Counter = counter(), "etch_cold_reads_total", "Reads, and pieces of large responses, that have waited for the disk because their values were not in the page cache.";
         healthcheck: Gauges<2> = Gauges::new(["name", "type"]), "etcd_server_healthcheck", "1 if the last run of the health check succeeded.";
         healthchecks: Counters<3> = Counters::new(["name", "status", "type"]), "etcd_server_healthchecks_total", "Health checks, by result.";

@@ -208,6 +208,7 @@ mod tests {
             received_bytes: 0,
             received_failures: 0,
             round_trips: none.seconds.clone(),
+            recent_round_trips: Vec::new(),
             snapshots_sent: none.clone(),
             snapshots_received: none,
         };

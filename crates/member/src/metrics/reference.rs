@@ -76,6 +76,7 @@ fn peer_with_every_series() -> PeerStats {
         received_bytes: 1,
         received_failures: 1,
         round_trips: seconds,
+        recent_round_trips: Vec::new(),
         snapshots_sent: transfers.clone(),
         snapshots_received: transfers,
     }

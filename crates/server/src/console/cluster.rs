@@ -23,9 +23,6 @@ use crate::shared::Shared;
 const MAX_AGE: Duration = Duration::from_secs(2);
 /// Rates are not computed between polls that are further apart than this.
 const MAX_RATE_INTERVAL_MS: u64 = 60_000;
-/// The WAL sync latency above which a disk is reported as slow. It is higher than the alert's
-/// threshold, because the alert covers five minutes and a poll only a few seconds.
-const MAX_SYNC_MS: f64 = 500.0;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A row of the console's member table: a [`health::Line`], and what only the console shows.
@@ -61,9 +58,6 @@ pub struct Line {
     pub load: Option<f64>,
     /// The 99th percentile of WAL sync latency, in the last poll interval that had syncs.
     pub sync_ms: Option<f64>,
-    /// Whether `sync_ms` was measured in the latest poll interval.
-    #[serde(skip)]
-    pub has_synced: bool,
     pub vitals: Option<Vitals>,
     pub integrity: Option<Integrity>,
 }
@@ -99,10 +93,7 @@ impl Cluster {
         };
         let survey = judgment::survey(shared, &self.config).await;
         let lines = Self::lines(shared, &survey, before).await;
-        let is_slow =
-            |line: &&Line| line.has_synced && line.sync_ms.is_some_and(|ms| ms > MAX_SYNC_MS);
-        let slow_disks = lines.iter().filter(is_slow).map(|line| line.peer_url.clone()).collect();
-        let evidence = Evidence { now_ms: unix_ms(), slow_disks, ..Evidence::default() };
+        let evidence = Evidence { now_ms: unix_ms(), ..Evidence::default() };
         let round =
             Round { lines, replicas: survey.replicas(), judgment: judge(&survey, &evidence) };
         *last = Some((Instant::now(), round.clone()));
@@ -181,7 +172,6 @@ impl Line {
             Some(now.requests.saturating_sub(then.requests) as f64 * 1000.0 / interval as f64);
         let added = now.syncs.iter().zip(&then.syncs).map(|(now, then)| now.saturating_sub(*then));
         let seconds = member.metrics.disk.wal_fsync.quantile(0.99, &added.collect::<Vec<_>>());
-        self.has_synced = seconds.is_some();
         self.sync_ms = seconds.map(|seconds| seconds * 1000.0).or(old.sync_ms);
     }
 }

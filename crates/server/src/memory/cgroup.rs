@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The conventional mount point of cgroups.
-const ROOT: &str = "/sys/fs/cgroup";
+pub const ROOT: &str = "/sys/fs/cgroup";
 /// Version 1 reports "no limit" as a value of at least this.
 const NO_LIMIT: u64 = 1 << 62;
 
@@ -47,33 +47,12 @@ impl Cgroup {
     }
 
     pub(super) fn find(root: &Path, listed: &str) -> Option<Self> {
-        // A line is `number:controllers:path`; version 2 has the number 0 and no controllers.
-        let lines = listed.lines().filter_map(|line| {
-            let mut parts = line.splitn(3, ':');
-            let number = parts.next()?;
-            let controllers = parts.next()?;
-            let (names, top) = match (number, controllers) {
-                ("0", "") => (&V2, root.to_owned()),
-                _ if controllers.split(',').any(|c| c == "memory") => (&V1, root.join("memory")),
-                _ => return None,
-            };
-            Some((names, top, parts.next()?))
+        let levels = directories(root, listed, "memory").into_iter().filter_map(|(is_v2, dir)| {
+            let cgroup = Self { dir, names: if is_v2 { &V2 } else { &V1 } };
+            cgroup.limit().filter(|limit| *limit > 0).map(|limit| (limit, cgroup))
         });
-        let levels = lines.flat_map(|(names, top, path)| Self::levels(names, &top, path));
         // Among equal limits take the outermost: the others inherit its limit, and its usage counts.
         levels.rev().min_by_key(|(limit, _)| *limit).map(|(_, cgroup)| cgroup)
-    }
-
-    /// The cgroups with a limit, from the process's own up to the root. In a container the path may be the host's, of
-    /// which only the root is visible.
-    fn levels(names: &'static CgroupFiles, top: &Path, path: &str) -> Vec<(u64, Self)> {
-        let inner = Path::new(path.trim_start_matches('/'));
-        let dirs = inner.ancestors().map(|inner| top.join(inner));
-        dirs.filter_map(|dir| {
-            let cgroup = Self { dir, names };
-            cgroup.limit().filter(|limit| *limit > 0).map(|limit| (limit, cgroup))
-        })
-        .collect()
     }
 
     /// The limit in bytes, which may change at any time; 0 is none. `None` if it cannot be read.
@@ -101,6 +80,25 @@ impl Cgroup {
         });
         free.reduce(u64::saturating_add).map(|free| usage.saturating_sub(free))
     }
+}
+
+/// Returns the directories of the cgroups in `listed` that may have `controller`, from the process's own up to the root,
+/// and whether each is of version 2. In a container the path may be the host's, of which only the root is visible.
+pub fn directories(root: &Path, listed: &str, controller: &str) -> Vec<(bool, PathBuf)> {
+    let mut all = Vec::new();
+    // A line is `number:controllers:path`; version 2 has the number 0 and no controllers.
+    for line in listed.lines() {
+        let (is_v2, top, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            ["0", "", path] => (true, root.to_owned(), path),
+            [_, controllers, path] if controllers.split(',').any(|c| c == controller) => {
+                (false, root.join(controller), path)
+            }
+            _ => continue,
+        };
+        let levels = Path::new(path.trim_start_matches('/')).ancestors();
+        all.extend(levels.map(|level| (is_v2, top.join(level))));
+    }
+    all
 }
 
 /// Parses a number from a cgroup file. Returns `None` for `max`.

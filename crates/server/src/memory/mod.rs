@@ -5,7 +5,7 @@
 //! measured, since many can come at once. If the kernel does not report the memory in use, only the
 //! reservations count.
 
-mod cgroup;
+pub mod cgroup;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;

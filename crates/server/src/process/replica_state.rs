@@ -70,6 +70,7 @@ impl ReplicaState {
     pub fn replicas(&self) -> Vec<Replica> {
         let config = &self.process.config;
         let id = self.process.current().instance;
+        let resources = self.process.current().resources.clone();
         let current = self.current();
         let mut us = Replica {
             id,
@@ -80,6 +81,7 @@ impl ReplicaState {
             lag_ms: self.lag.get().as_millis() as u64,
             failed_copies: current.failed_copies.clone(),
             kept_files: current.kept_files.clone(),
+            resources,
             ..Replica::default()
         };
         drop(current);

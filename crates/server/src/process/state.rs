@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use etch_cluster::health::Resources;
 use etch_cluster::{Mode, Report, State};
 use etch_config::Config;
 use etch_member::Member;
@@ -42,6 +43,7 @@ pub struct Process {
 }
 
 /// The mutable part of [`Process`].
+#[derive(Default)]
 pub struct Current {
     /// A random ID for this incarnation of the process. See [`etch_cluster::Status::instance`].
     pub instance: u64,
@@ -49,6 +51,8 @@ pub struct Current {
     pub member: Option<Arc<Member>>,
     /// Since when the process is out of service.
     pub waiting_since: Option<Instant>,
+    /// The last measurements of the thread `resources`, while a member runs.
+    pub resources: Resources,
 }
 
 impl Process {
@@ -61,7 +65,7 @@ impl Process {
             report: watch::Sender::default(),
             member_ports: watch::Sender::new(MemberPorts::None),
             stand_ins: AtomicUsize::new(0),
-            current: Mutex::new(Current { instance: random(), member: None, waiting_since: None }),
+            current: Mutex::new(Current { instance: random(), ..Current::default() }),
         })
     }
 
