@@ -187,3 +187,25 @@ tests:
         eval_time: 25h
         exp_samples:
           - {labels: '{alertname="EtchIntegrityChecksOff", job="etch"}', value: 1}
+
+  - name: the database and the disk fill up on one cluster, and stay as full on another
+    interval: 1h
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x8}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="etch", instance="a"}', values: 40+3x8}
+      - {series: 'etcd_server_quota_backend_bytes{job="etch", instance="a"}', values: 100x8}
+      - {series: 'etch_disk_free_bytes{job="etch", instance="a", directory="data"}', values: 6000000000-300000000x8}
+      - {series: 'etch_disk_size_bytes{job="etch", instance="a", directory="data"}', values: 10000000000x8}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="shop-etch", instance="a"}', values: 70x8}
+      - {series: 'etcd_server_quota_backend_bytes{job="shop-etch", instance="a"}', values: 100x8}
+      - {series: 'etch_disk_free_bytes{job="shop-etch", instance="a", directory="data"}', values: 1000000000x8}
+      - {series: 'etch_disk_size_bytes{job="shop-etch", instance="a", directory="data"}', values: 10000000000x8}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6h
+        exp_samples:
+          - {labels: '{alertname="EtchQuotaFillsUp", job="etch"}', value: 1}
+          - {labels: '{alertname="EtchDiskFillsUp", job="etch"}', value: 1}

@@ -47,6 +47,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no leader: it refuses writes"
 
+      # Counts the writes that have failed after more than a second. A write that the member refuses, or that a client
+      # with a short timeout gives up, ends sooner.
+      - alert: EtchWritesFail
+        expr: |
+          (sum by (job, namespace) (rate(etcd_server_request_duration_seconds_count{job!~".*-replicas", type=~"Put|DeleteRange|Txn", success="false"}[3m]))
+            - sum by (job, namespace) (rate(etcd_server_request_duration_seconds_bucket{type=~"Put|DeleteRange|Txn", success="false", le="1.024"}[3m])))
+            / sum by (job, namespace) (rate(etcd_server_request_duration_seconds_count{type=~"Put|DeleteRange|Txn"}[3m])) > 0.5
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the writes to {{ $labels.job }} time out: etchctl cluster status names the cause"
+
       # A repair passes through several states, so the rule adds them up.
       - alert: EtchMemberWaits
         expr: sum by (job, namespace, instance) (etch_join_state{state!~"voter|observer|replica", job!~".*-replicas"}) > 0
@@ -118,6 +130,32 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota: compact now, and with etcd also defragment"
 
+      # A cluster that has just been filled grows fast too, so the rule waits until half of the quota is in use.
+      - alert: EtchQuotaFillsUp
+        expr: |
+          predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[6h], 86400) > (etcd_server_quota_backend_bytes > 0)
+            and etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes > 0.5
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} will reach its quota within a day: etchctl usage shows what takes the space"
+
+      # The log needs 64 MB for each new file.
+      - alert: EtchDiskNearlyFull
+        expr: etch_disk_free_bytes{job!~".*-replicas"} < 128e6
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanize }}B free for its {{ $labels.directory }} directory, and stops when the disk is full"
+
+      - alert: EtchDiskFillsUp
+        expr: |
+          predict_linear(etch_disk_free_bytes[6h], 86400) < 128e6 and etch_disk_free_bytes / etch_disk_size_bytes < 0.5
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of the {{ $labels.directory }} directory of {{ $labels.instance }} will be full within a day"
+
       # Integrity
 
       - alert: EtchDataDiffers
@@ -168,24 +206,37 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs with --integrity-checks=off, and would serve damaged data"
 
-      # Disk and network
+      # CPU, disk and network. A throttled process measures long times for everything, so it has only the first alert.
+
+      - alert: EtchCPUThrottled
+        expr: avg_over_time(etch_cpu_throttled_percent[5m]) >= 25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A CPU limit throttles {{ $labels.instance }} for {{ $value | humanize }}% of the time: raise the limit, or find the load with etchctl top"
 
       - alert: EtchSlowDisk
-        expr: histogram_quantile(0.99, sum by (job, namespace, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
+        expr: |
+          histogram_quantile(0.99, sum by (job, namespace, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
+            unless on (job, namespace, instance) avg_over_time(etch_cpu_throttled_percent[5m]) >= 25
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: syncing the log takes {{ $value | humanizeDuration }} (99th percentile)"
 
       - alert: EtchSlowCommit
-        expr: histogram_quantile(0.99, sum by (job, namespace, instance, le) (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.5
+        expr: |
+          histogram_quantile(0.99, sum by (job, namespace, instance, le) (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.5
+            unless on (job, namespace, instance) avg_over_time(etch_cpu_throttled_percent[5m]) >= 25
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: a database commit takes {{ $value | humanizeDuration }} (99th percentile)"
 
       - alert: EtchSlowPeer
-        expr: histogram_quantile(0.99, sum by (job, namespace, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+        expr: |
+          histogram_quantile(0.99, sum by (job, namespace, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
+            unless on (job, namespace, instance) avg_over_time(etch_cpu_throttled_percent[5m]) >= 25
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -207,6 +258,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the requests fail"
+
+      - alert: EtchLimitRefuses
+        expr: sum by (job, namespace, limit) (rate(etch_limits_refused_total[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The limit {{ $labels.limit }} of {{ $labels.job }} keeps refusing a client: the access log shows the client"
 
       - alert: EtchFilesLow
         expr: process_open_fds{job=~".*etcd.*|(.*[^a-z])?etch([^a-z].*)?", job!~".*-(backup|operator|proxy)"} / process_max_fds > 0.8

@@ -30,22 +30,22 @@ func TestMonitoringFiles(t *testing.T) {
 	types, _ := harness.Connect(t, harness.StartServer(t, "etch", "--peer-cert-file="+id.Cert, "--peer-key-file="+id.Key, "--listen-peer-urls=https://127.0.0.1:0",
 		"--archive-url=file://"+t.TempDir(), "--archive-unencrypted")).Families(t)
 	metric := regexp.MustCompile(`\b(etcd|etch|grpc_server|process|os)_[a-z0-9_]+`)
-	// These need a second member, an alarm, a backup or --auto-join.
-	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_|etch_join_state$)`)
+	// These need a second member, an alarm, a backup, a limit or --auto-join.
+	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_|etch_limits_|etch_join_state$)`)
 	for _, name := range []string{"alerts.yaml", "dashboard.json"} {
 		found := metric.FindAllString(docsFile(t, "monitoring/"+name), -1)
 		if len(found) < 10 {
 			t.Errorf("%s has only %d metrics", name, len(found))
 		}
 		for _, full := range found {
-			if family := strings.TrimSuffix(full, "_bucket"); types[family] == "" && !conditional.MatchString(family) {
+			if family := strings.TrimSuffix(strings.TrimSuffix(full, "_bucket"), "_count"); types[family] == "" && !conditional.MatchString(family) {
 				t.Errorf("%s uses %s, which etch does not have", name, full)
 			}
 		}
 	}
 }
 
-// TestAlertsAreInTheManual wants eight critical alerts, and each alert in the table of its severity.
+// TestAlertsAreInTheManual wants ten critical alerts, and each alert in the table of its severity.
 func TestAlertsAreInTheManual(t *testing.T) {
 	t.Parallel()
 	critical, warning, _ := strings.Cut(docsFile(t, "reference/alerts.md"), "severity `warning`")
@@ -59,7 +59,7 @@ func TestAlertsAreInTheManual(t *testing.T) {
 			t.Errorf("%s is not in the table of the severity %q", name, severity)
 		}
 	}
-	if counts["critical"] != 8 {
+	if counts["critical"] != 10 {
 		t.Errorf("alerts by severity: %v", counts)
 	}
 }

@@ -37,6 +37,12 @@ groups:
       - {record: etcd_network_peer_round_trip_time_seconds_bucket, expr: member * time() * 1000, labels: {le: "0.001"}}
       - {record: etcd_network_peer_round_trip_time_seconds_bucket, expr: member * time() * 1000, labels: {le: "+Inf"}}
       - {record: grpc_server_handled_total, expr: member * time() * 1000, labels: {grpc_type: unary, grpc_code: OK}}
+      - {record: etcd_server_request_duration_seconds_count, expr: member * time() * 1000, labels: {type: Put, success: "true"}}
+      - {record: etcd_server_request_duration_seconds_bucket, expr: member * time() * 1000, labels: {type: Put, success: "true", le: "1.024"}}
+      - {record: etch_disk_free_bytes, expr: member * 1e9, labels: {directory: data}}
+      - {record: etch_disk_size_bytes, expr: member * 8e9, labels: {directory: data}}
+      - {record: etch_cpu_throttled_percent, expr: member}
+      - {record: etch_limits_refused_total, expr: member, labels: {limit: shop}}
       - {record: etch_tls_certificate_expiry_timestamp_seconds, expr: member * 365 * 86400}
       - {record: etch_backup_last_success_seconds, expr: vector(time()), labels: {job: node, instance: healthy, server_id: ff}}
       - {record: etch_archive_last_base_timestamp_seconds, expr: member}
