@@ -16,7 +16,7 @@ pub struct UsageRequest {
     /// So many groups at the most; 0 for as many as the server names.
     #[prost(uint32, tag = "5")]
     pub limit: u32,
-    /// The member's own flags say how many levels make a group. Older members do not know this, and go by `depth`.
+    /// The member's own flags say how many levels make a group.
     #[prost(bool, tag = "6")]
     pub own_depth: bool,
 }
@@ -175,6 +175,9 @@ pub struct TopResponse {
     /// By the address of the client, or of the proxy before it.
     #[prost(message, repeated, tag = "6")]
     pub addresses: ::prost::alloc::vec::Vec<NamedLoad>,
+    /// Whether the loads have `time_us`, `connections` and `watchers`. If not, these numbers are unknown, and not 0.
+    #[prost(bool, tag = "7")]
+    pub has_costs: bool,
 }
 impl ::prost::Name for TopResponse {
     const NAME: &'static str = "TopResponse";
@@ -232,6 +235,15 @@ pub struct Load {
     pub received_bytes: u64,
     #[prost(uint64, tag = "8")]
     pub sent_bytes: u64,
+    /// The sum of the times from each request to its response, without the waits for a lock, an election or a rate limit.
+    #[prost(uint64, tag = "9")]
+    pub time_us: u64,
+    /// The connections that are open now. Always 0 for a prefix.
+    #[prost(uint64, tag = "10")]
+    pub connections: u64,
+    /// The watchers that exist now. Always 0 for a prefix.
+    #[prost(uint64, tag = "11")]
+    pub watchers: u64,
 }
 impl ::prost::Name for Load {
     const NAME: &'static str = "Load";

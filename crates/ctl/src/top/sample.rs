@@ -7,7 +7,8 @@ use etch_client::etchpb::{Load, NamedLoad, TopResponse};
 
 /// Returns all counters of a [`Load`], in a fixed order.
 fn numbers(load: &mut Load) -> [&mut u64; 8] {
-    let Load { reads, writes, leases, watches, others, events, received_bytes, sent_bytes } = load;
+    let Load { reads, writes, leases, watches, others, events, received_bytes, sent_bytes, .. } =
+        load;
     [reads, writes, leases, watches, others, events, received_bytes, sent_bytes]
 }
 
@@ -85,6 +86,7 @@ fn between(before: &TopResponse, after: &TopResponse) -> TopResponse {
         prefixes: named(&before.prefixes, &after.prefixes),
         users: named(&before.users, &after.users),
         addresses: named(&before.addresses, &after.addresses),
+        has_costs: after.has_costs,
     }
 }
 

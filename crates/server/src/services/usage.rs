@@ -121,6 +121,7 @@ pub fn top(net: &NetThreadState) -> Reply {
         }),
         users: loads(top.users, |name| named(String::from_utf8_lossy(&name).into_owned())),
         addresses: loads(top.addresses, |name| named(address_text(&name))),
+        has_costs: false,
     };
     Reply { revision: net.member.store.revision(), body: response.encode_to_vec().into() }
 }
@@ -153,6 +154,7 @@ fn load(load: &Load) -> pb::Load {
         events: load.events,
         received_bytes: load.received,
         sent_bytes: load.sent,
+        ..pb::Load::default()
     }
 }
 
