@@ -166,6 +166,12 @@ impl View {
 
     fn changes(&self, before: &Self) -> Vec<String> {
         let mut texts = Vec::new();
+        // Removals come first, because a member that is replaced is removed before it is added again.
+        let removed = before
+            .members
+            .iter()
+            .filter(|(id, _)| before.has_joined && !self.members.contains_key(id));
+        texts.extend(removed.map(|(_, (name, _))| format!("{name} was removed.")));
         for (id, (name, is_learner)) in &self.members {
             match (before.members.get(id), is_learner) {
                 _ if !before.has_joined => {}
@@ -180,11 +186,6 @@ impl View {
                 _ => {}
             }
         }
-        let removed = before
-            .members
-            .iter()
-            .filter(|(id, _)| before.has_joined && !self.members.contains_key(id));
-        texts.extend(removed.map(|(_, (name, _))| format!("{name} was removed.")));
         match self.leader {
             _ if self.leader == before.leader => {}
             None => texts.push("The leader was lost.".into()),
@@ -220,7 +221,7 @@ mod tests {
         assert!(view(true, 2).changes(&view(false, 1)).is_empty());
         assert_eq!(
             view(true, 2).changes(&view(true, 1)),
-            ["m2 was added as a voter.", "m1 was removed."]
+            ["m1 was removed.", "m2 was added as a voter."]
         );
     }
 }
