@@ -10,7 +10,10 @@ const of = /** @param {string} text */ (text) => new TextEncoder().encode(text);
 test('any bytes are shown on one line of visible text, and read back', () => {
   for (const [name, shown] of /** @type {[Uint8Array, string][]} */ ([
     [of('/registry/pods/ü'), '/registry/pods/ü'],
-    [of('a\nb\tc\\x41'), 'a\\nb\\tc\\\\x41'],
+    [of('a\nb\tc\\x41'), 'a\\x0ab\\x09c\\x5cx41'],
+    [of('C:\\new\\table\\\\X41\\'), 'C:\\new\\table\\\\X41\\'],
+    [Uint8Array.of(0x5c, 0xff, ...of('\\x41'), 0x5c, 0), '\\\\xff\\x5cx41\\\\x00'],
+    [of('a?b=c#d'), 'a?b=c#d'],
     [Uint8Array.of(0, 0x41, 0xff, 0xc3, 0xbc, 0xc3), '\\x00A\\xffü\\xc3'],
     [of('gpj.\u202eexe'), 'gpj.\\xe2\\x80\\xaeexe'],
     [of('\ufeffa\u00a0b'), '\\xef\\xbb\\xbfa\\xc2\\xa0b'],

@@ -288,6 +288,7 @@ test('a user logs in, and changes what its roles allow', async () => {
   await page.getByLabel('Value').fill('plums');
   await page.getByRole('button', { name: 'Save' }).click();
   await page.getByText('It was changed meanwhile').waitFor();
+  page.once('dialog', (dialog) => dialog.accept());
   await page.getByRole('button', { name: 'Cancel' }).click();
   await page.getByLabel('Value', { exact: true }).getByText('pears').waitFor();
   await page.getByRole('button', { name: 'Edit' }).click();
@@ -356,16 +357,19 @@ test('the list of keys shows the start of each value, and the browser gets no mo
     await open.put(`values/${name}`, value);
   }
   const { page, done } = await visit(open, '#/users');
-  /** @type {Promise<string>[]} */
-  const bodies = [];
-  page.on('response', (response) => /previews|range/.test(response.url()) && bodies.push(response.text()));
+  let received = 0;
+  await page.route(/(previews|range)$/, async (route) => {
+    const response = await route.fetch();
+    received += (await response.body()).length;
+    await route.fulfill({ response });
+  });
   await page.goto(`${open.console}/#/keys/values/`);
   await page.getByRole('row', { name: /^z9 aü/ }).waitFor();
   assert.deepEqual(await page.locator('[data-title=Value]').allTextContents(), [
     ...['\\x01\\xfe', '(empty)', 'a=1 b=2', MARKUP, '(hidden)', '(hidden)'],
     ...Array(10).fill(`a${'ü'.repeat(79)}…`),
   ]);
-  assert.ok((await Promise.all(bodies)).join('').length < 20_000);
+  assert.ok(received > 0 && received < 20_000);
   await look(page, 'values');
   open.ctl('del', 'values/', '--prefix');
   await done();
@@ -433,6 +437,8 @@ test('what was typed is there after a login that came between', async () => {
   await endLogin();
   await save.click();
   await logIn(page, 'root', 'r');
+  await page.getByRole('table', { name: 'Members' }).waitFor();
+  await page.goto(`${closed.console}/#/new/shop/`);
   await page.getByLabel('Key', { exact: true }).waitFor();
   assert.equal(await field.inputValue(), '', 'another user does not see it');
   await done();

@@ -40,7 +40,8 @@ export async function visit(server, view, options) {
   const faults = [];
   page.setDefaultTimeout(10_000);
   page.on('pageerror', (error) => faults.push(`thrown: ${error.stack}`));
-  page.on('dialog', (dialog) => faults.push(`a script ran: ${dialog.message()}`));
+  // The console itself asks only about unsaved changes, and the test answers.
+  page.on('dialog', (dialog) => dialog.type() === 'alert' && faults.push(`a script ran: ${dialog.message()}`));
   page.on('request', (request) => request.url().startsWith(server.console) || faults.push(`asked ${request.url()}`));
   // The browser also notes each answer that says no, which some tests ask for.
   const isAnswer = /** @param {string} text */ (text) =>

@@ -2,10 +2,18 @@
 // alone, and sent in a header: other sites' pages cannot make the browser send it.
 
 const TOKEN = 'token';
+const USER = 'user';
 const PERMISSION_DENIED = 7;
 const UNAUTHENTICATED = 16;
 /** After these answers one has to log in. */
 const LOGIN_NEEDED = ['etcdserver: user name is empty', 'etcdserver: revision of auth store is old'];
+/** The server's messages that tell a user of the console too little. */
+const REWORDED = new Map([
+  ['permission denied', 'Your roles do not allow this (permission denied).'],
+  ['context deadline exceeded', 'The cluster did not answer in time.'],
+]);
+/** Milliseconds after which the page stops waiting for the result of a change. The server gives up sooner. */
+const WRITE_TIMEOUT = 30_000;
 
 /** An answer that says no. */
 export class Refused extends Error {
@@ -15,7 +23,8 @@ export class Refused extends Error {
    * @param {string} message
    */
   constructor(status, code, message) {
-    super(message.replace(/^etcdserver: /, ''));
+    const text = message.replace(/^(rpc error: code = \w+ desc = )?(etcdserver: )?/, '');
+    super(REWORDED.get(text) ?? text);
     this.status = status;
     this.isDenied = code === PERMISSION_DENIED;
     this.needsLogin = code === UNAUTHENTICATED || LOGIN_NEEDED.includes(message);
@@ -105,17 +114,39 @@ export function stream(method, request, signal) {
 }
 
 /**
+ * Makes a call that changes something. If its result is unknown, the error says so.
+ * @param {string} method
+ * @param {object} request
+ */
+export async function write(method, request) {
+  try {
+    return await call(method, request, AbortSignal.timeout(WRITE_TIMEOUT));
+  } catch (error) {
+    if (error instanceof Refused && error.status < 500) {
+      throw error;
+    }
+    const why = (error instanceof Refused ? error : new Unreachable()).message.replace(/\.$/, '');
+    throw new Error(`The change was not confirmed (${why}). It may have been made, or may still be made.`);
+  }
+}
+
+/**
  * @param {string} name
  * @param {string} password
  */
 export async function logIn(name, password) {
   const { token } = await call('auth/authenticate', { name, password });
   sessionStorage.setItem(TOKEN, token);
+  sessionStorage.setItem(USER, name);
 }
 
 export function logOut() {
   sessionStorage.removeItem(TOKEN);
+  sessionStorage.removeItem(USER);
 }
+
+/** The user who has logged in last in this tab, and has not logged out. That login may have ended. */
+export const lastUser = () => sessionStorage.getItem(USER);
 
 /** @param {number} time in milliseconds */
 export const pause = (time) => new Promise((resolve) => setTimeout(resolve, time));
@@ -137,20 +168,23 @@ export async function repeat(time, signal, work) {
 }
 
 /**
- * A function that has `work` done soon, but at most once in `time`.
- * @param {number} time in milliseconds
+ * Returns a function that has `work` done soon. Two runs never overlap, and the pause between them grows with the time
+ * that a run takes, so that a large list does not keep the server busy.
+ * @param {number} time the shortest pause, in milliseconds
  * @param {AbortSignal} signal
- * @param {() => void} work
+ * @param {() => unknown} work must handle its own errors
  */
 export function throttled(time, signal, work) {
-  let [isDue, last] = [false, -time];
-  const run = () => {
-    [isDue, last] = [false, performance.now()];
-    signal.aborted || work();
-  };
-  return () => {
-    isDue || setTimeout(run, last + time - performance.now());
+  let [isDue, isRunning] = [false, false];
+  return async () => {
     isDue = true;
+    while (isDue && !isRunning && !signal.aborted) {
+      [isDue, isRunning] = [false, true];
+      const start = performance.now();
+      await work();
+      await pause(Math.max(time, 2 * (performance.now() - start)));
+      isRunning = false;
+    }
   };
 }
 

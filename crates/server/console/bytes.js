@@ -5,12 +5,9 @@ const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 /** Characters that cannot be seen, or that change how others are seen: controls, formats, unusual blanks. */
 const HIDDEN = /[\p{C}\p{Zl}\p{Zp}]|(?! )\p{Zs}/u;
-const HIDDEN_ALL = new RegExp(HIDDEN, 'gu');
-const SHORT = new Map([
-  ['\n', '\\n'],
-  ['\r', '\\r'],
-  ['\t', '\\t'],
-]);
+/** A backslash that `parse` would take for the start of an escape. */
+const AMBIGUOUS = /\\(?=x[0-9a-fA-F]{2})/;
+const ESCAPED = new RegExp(`${HIDDEN.source}|${AMBIGUOUS.source}`, 'gu');
 
 /**
  * @param {string | undefined} text nothing stands for no bytes
@@ -49,8 +46,7 @@ const escaped = (bytes) => [...bytes].map((byte) => `\\x${byte.toString(16).padS
  * A text with escapes for its hidden characters. Every name that a client has chosen is shown through this.
  * @param {string} text
  */
-export const visible = (text) =>
-  text.replaceAll('\\', '\\\\').replace(HIDDEN_ALL, (letter) => SHORT.get(letter) ?? escaped(encoder.encode(letter)));
+export const visible = (text) => text.replace(ESCAPED, (letter) => escaped(encoder.encode(letter)));
 
 /**
  * Any bytes on one line: text as it is, everything else as `\x1f`. `parse` reads it back.
@@ -62,14 +58,16 @@ export function show(bytes) {
   if (text !== null) {
     return visible(text);
   }
-  let out = '';
+  let [out, start] = ['', 0];
   for (let at = 0; at < bytes.length; ) {
-    const length = [4, 3, 2, 1].find((n) => at + n <= bytes.length && isLetter(bytes.subarray(at, at + n))) ?? 0;
-    const part = bytes.subarray(at, at + Math.max(length, 1));
-    out += length ? visible(decoder.decode(part)) : escaped(part);
-    at += part.length;
+    const length = [4, 3, 2, 1].find((n) => at + n <= bytes.length && isLetter(bytes.subarray(at, at + n)));
+    if (!length) {
+      out += visible(decoder.decode(bytes.subarray(start, at))) + escaped(bytes.subarray(at, at + 1));
+      start = at + 1;
+    }
+    at += length ?? 1;
   }
-  return out;
+  return out + visible(decoder.decode(bytes.subarray(start)));
 }
 
 /** Characters of a name in a table at the most, and how many are of its end, where names that begin alike differ. */
@@ -93,19 +91,19 @@ function isLetter(bytes) {
 }
 
 /**
- * The bytes that `show` has shown so, or that were typed in this form.
+ * The bytes that `show` has shown so, or that were typed in this form. The only escape is `\x` with two hexadecimal
+ * digits, so that a name such as `C:\new` means what it says.
  * @param {string} text
  * @returns {Uint8Array}
  */
 export function parse(text) {
   /** @type {number[]} */
   const out = [];
-  for (const [part, byte, letter] of text.matchAll(/\\x([0-9a-f]{2})|\\([nrt\\])|[^\\]+|\\/gi)) {
+  for (const [part, byte] of text.matchAll(/\\x([0-9a-fA-F]{2})|[^\\]+|\\/g)) {
     if (byte !== undefined) {
       out.push(Number.parseInt(byte, 16));
     } else {
-      const plain = { n: '\n', r: '\r', t: '\t', '\\': '\\' }[letter ?? ''] ?? part;
-      for (const one of encoder.encode(plain)) {
+      for (const one of encoder.encode(part)) {
         out.push(one);
       }
     }

@@ -26,7 +26,7 @@ import { ago, bytes, count, millis, moment, rate } from './format.js';
 /** @typedef {{ at: number, tookMs: number, method: string, client: string, content: string }} Slow */
 /**
  * @typedef {{ problems: import('./health.js').Problem[], members: Member[], events: { at: number, text: string }[],
- *   notes: import('./health.js').Problem[], replicas: Replica[],
+ *   notes: import('./health.js').Problem[], replicas: Replica[], healthy: boolean,
  *   slow: Slow[] | null }} Cluster
  */
 

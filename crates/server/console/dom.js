@@ -62,13 +62,30 @@ function shown(children) {
  * @param {...Child} children
  */
 export function replace(parent, ...children) {
-  const active = document.activeElement;
-  const name = active && parent.contains(active) ? active.getAttribute('data-focus') : null;
+  const restoreFocus = keepFocus(parent);
   parent.replaceChildren(...shown(children));
-  if (name !== null) {
-    const again = [...parent.querySelectorAll('[data-focus]')].find((e) => e.getAttribute('data-focus') === name);
-    /** @type {HTMLElement | undefined} */ (again)?.focus();
+  restoreFocus();
+}
+
+/**
+ * Returns a function to call after the content of `parent` has been replaced. If the focus was lost, that function
+ * gives it to the element with the same `data-focus` or `href`, or else to the surrounding part of the page.
+ * @param {Element} parent
+ */
+export function keepFocus(parent) {
+  const nameOf = /** @param {Element} element */ (element) =>
+    element.getAttribute('data-focus') ?? element.getAttribute('href');
+  const active = document.activeElement;
+  if (!active || !parent.contains(active)) {
+    return () => {};
   }
+  return () => {
+    if (document.activeElement === document.body) {
+      const named = [...parent.querySelectorAll('[data-focus], [href]')];
+      const next = named.find((element) => nameOf(element) === nameOf(active)) ?? parent.closest('[tabindex]');
+      /** @type {HTMLElement | null} */ (next)?.focus({ preventScroll: true });
+    }
+  };
 }
 
 /**
@@ -100,31 +117,73 @@ export function problem(error) {
 }
 
 /**
+ * Shows in `place` that a change is under way, and afterwards its error.
+ * @param {Element} place
+ * @param {string} status
+ * @param {() => Promise<unknown>} work
+ * @returns {Promise<boolean>} whether the work has succeeded
+ */
+export async function attempt(place, status, work) {
+  replace(place, h('p', { class: 'sum', role: 'status' }, status));
+  try {
+    await work();
+    replace(place);
+    return true;
+  } catch (error) {
+    replace(place, problem(error));
+    place.scrollIntoView({ block: 'nearest' });
+    return false;
+  }
+}
+
+/**
+ * Shows a dialog until it is closed, or its view ends.
+ * @param {HTMLDialogElement} dialog
+ * @param {AbortSignal} signal
+ * @returns {Promise<string>} the value that the dialog was closed with
+ */
+async function modal(dialog, signal) {
+  if (signal.aborted) {
+    return '';
+  }
+  const restoreFocus = keepFocus(document.body);
+  const close = () => dialog.close('');
+  signal.addEventListener('abort', close);
+  document.body.append(dialog);
+  dialog.showModal();
+  await new Promise((resolve) => dialog.addEventListener('close', resolve));
+  signal.removeEventListener('abort', close);
+  dialog.remove();
+  restoreFocus();
+  return signal.aborted ? '' : dialog.returnValue;
+}
+
+/**
  * Shows something above the page until it is closed.
  * @param {string} title
  * @param {Child} content
+ * @param {AbortSignal} signal
  */
-export function popUp(title, content) {
+export function popUp(title, content, signal) {
   const close = h('button', { type: 'button', onclick: () => dialog.close() }, 'Close');
   const dialog = h(
     'dialog',
-    { class: 'wide', 'aria-label': title, onclose: () => dialog.remove() },
+    { class: 'wide', 'aria-label': title },
     h('h2', { class: 'key' }, title),
     content,
     h('div', { class: 'actions' }, close),
   );
-  document.body.append(dialog);
-  dialog.showModal();
+  modal(dialog, signal);
 }
 
 /**
- * Asks before something is lost.
+ * Asks before something is lost. The answer is no if the view ends first.
  * @param {string} question
  * @param {Child} detail
  * @param {string} action the button's text
- * @returns {Promise<boolean>}
+ * @param {AbortSignal} signal
  */
-export function confirm(question, detail, action) {
+export async function confirm(question, detail, action, signal) {
   const close = /** @param {string} value */ (value) => () => dialog.close(value);
   const dialog = h(
     'dialog',
@@ -138,12 +197,5 @@ export function confirm(question, detail, action) {
       h('button', { type: 'button', class: 'danger', onclick: close('yes') }, action),
     ),
   );
-  document.body.append(dialog);
-  dialog.showModal();
-  return new Promise((resolve) => {
-    dialog.addEventListener('close', () => {
-      dialog.remove();
-      resolve(dialog.returnValue === 'yes');
-    });
-  });
+  return (await modal(dialog, signal)) === 'yes';
 }

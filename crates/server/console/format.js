@@ -68,3 +68,13 @@ export function moment(time) {
     new Date(time).toLocaleDateString('en-GB', { day: 'numeric', month: 'short', year: 'numeric' });
   return day(time) === day(Date.now()) ? clock(time) : `${day(time)}, ${clock(time)}`;
 }
+
+/** The label of a list that was read just now. It has the date, because a tab can stay open for days. */
+export const asOf = () =>
+  `As of ${new Date().toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })}, ${clock(Date.now())}`;
+
+/**
+ * A lease ID as etchctl prints it.
+ * @param {string} id in decimal, as in the API
+ */
+export const leaseId = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);

@@ -53,7 +53,7 @@ export async function pollHealth(signal) {
       /** @type {Cluster} */
       const cluster = await get('/api/cluster', AbortSignal.any([signal, AbortSignal.timeout(MAX_AGE)]));
       [newest, drawnAt] = [cluster, Date.now()];
-      draw(cluster.problems, cluster.members.length, cluster.notes);
+      draw(cluster.problems, cluster);
       healthLine.dispatchEvent(new Event('cluster'));
     } catch (error) {
       if (error instanceof Refused) {
@@ -71,29 +71,28 @@ export async function pollHealth(signal) {
 
 /**
  * @param {Problem[]} problems the worst first
- * @param {number} members
- * @param {Problem[]} notes such as what could not be checked
+ * @param {Cluster} [cluster] if the member has answered
  */
-function draw([worst, ...others], members = 0, notes = []) {
+function draw([worst, ...others], cluster) {
   const words = /** @param {Problem} problem */ ({ text, advice }) => [
     h('b', {}, ...withCode(visible(text))),
     ...withCode(` ${advice}`),
   ];
   const list = h('ul', {}, ...others.map((problem) => h('li', {}, ...words(problem))));
   const open = healthLine.querySelector('details')?.open;
-  const line = worst
-    ? h(
-        'div',
-        { class: worst.isEmergency ? 'emergency' : 'warning' },
-        ...words(worst),
-        others.length > 0 && h('details', { open }, h('summary', {}, `Details (${others.length})`), list),
-      )
-    : h(
-        'div',
-        { class: 'well' },
-        `All is well: ${counted(members, 'member')}, with a leader and no alarm.`,
-        ...notes.flatMap(({ text }) => withCode(` ${visible(text)}`)),
-      );
+  const details = others.length > 0 && h('details', { open }, h('summary', {}, `Details (${others.length})`), list);
+  const members = counted(cluster?.members.length ?? 0, 'member');
+  const line =
+    worst && (worst.isEmergency || !cluster?.healthy)
+      ? h('div', { class: worst.isEmergency ? 'emergency' : 'warning' }, ...words(worst), details)
+      : h(
+          'div',
+          { class: 'well' },
+          worst ? `The cluster is healthy: ${members}.` : `All is well: ${members}, with a leader and no alarm.`,
+          ...(cluster?.notes ?? []).flatMap(({ text }) => withCode(` ${visible(text)}`)),
+          worst && h('p', {}, h('mark', {}, 'Warning'), ' ', ...words(worst)),
+          details,
+        );
   // Screen readers announce each new element, so an unchanged text stays.
   line.textContent !== healthLine.textContent && replace(healthLine, line);
 }

@@ -1,9 +1,10 @@
 // The versions of a key since the last compaction: the value of each, the difference between two, and putting one back.
 
 import { call, post } from './api.js';
-import { fromBase64, show, toBase64 } from './bytes.js';
-import { confirm, h, problem, replace, table } from './dom.js';
+import { fromBase64, toBase64 } from './bytes.js';
+import { h, problem, replace, table } from './dom.js';
 import { bytes } from './format.js';
+import { pagesOf, remember } from './links.js';
 import { Previews } from './previews.js';
 import { difference, valueCard } from './value.js';
 
@@ -11,127 +12,212 @@ import { difference, valueCard } from './value.js';
 /** @typedef {{ revision: number, version: number | null, size: number | null }} Version `null` for a deletion */
 
 /**
- * The history of one key.
+ * Reads a key as it was at a revision. Returns nothing for a deletion.
  * @param {Uint8Array} key
+ * @param {number} revision
  * @param {AbortSignal} signal
- * @param {((old: KeyValue) => Promise<void>) | null} putBack for a user who may write the key
+ * @returns {Promise<KeyValue | undefined>}
  */
-export function keyHistory(key, signal, putBack) {
-  const list = h('div', { class: 'rows changes' });
-  const compare = h('form', { class: 'bar', onsubmit: (event) => showDifference(event) });
-  const detail = h('div', { class: 'view' });
-  const element = h('section', { class: 'card view', hidden: true }, h('h2', {}, 'History'), list, compare, detail);
-  const [from, to] = [h('select', { id: 'from' }), h('select', { id: 'to' })];
-  /** @type {Version[]} */
-  let versions = [];
-  let compacted = 0;
-  const previews = new Previews();
-  const fail = /** @param {unknown} error */ (error) => signal.aborted || replace(detail, problem(error));
+async function read(key, revision, signal) {
+  // There may have been a compaction since the list was read.
+  const page = await post('/api/versions', { key: toBase64(key), until: revision }, signal);
+  if (page.versions[0]?.revision !== revision) {
+    const why = revision <= page.compactRevision ? 'is compacted' : 'does not exist';
+    throw new Error(`The version of revision ${revision} ${why}.`);
+  }
+  // The oldest version may have been written before the compact revision.
+  const request = { key: toBase64(key), revision: Math.max(revision, page.compactRevision), serializable: true };
+  return (await call('kv/range', request, signal)).kvs?.[0];
+}
 
-  /**
-   * Reads the key as it was at a revision. Returns nothing for a deletion.
-   * @param {number} revision
-   */
-  const read = async (revision) => {
-    // There may have been a compaction since the list was read.
-    const page = await post('/api/versions', { key: toBase64(key), until: revision }, signal);
-    if (page.versions[0]?.revision !== revision) {
-      throw new Error(`The version of revision ${revision} is compacted.`);
+/**
+ * Reads the newest pages of a key's versions.
+ * @param {Uint8Array} key
+ * @param {number} pages
+ * @param {AbortSignal} signal
+ * @returns {Promise<{ versions: Version[], hasMore: boolean, compactRevision: number }>}
+ */
+async function readVersions(key, pages, signal) {
+  /** @type {Version[]} */
+  const versions = [];
+  for (let left = pages - 1; ; left--) {
+    const until = versions.length ? versions[versions.length - 1].revision - 1 : undefined;
+    const page = await post('/api/versions', { key: toBase64(key), until }, signal);
+    versions.push(...page.versions);
+    if (left === 0 || !page.hasMore) {
+      return { ...page, versions };
     }
-    // The oldest version may have been written before the compact revision.
-    const request = { key: toBase64(key), revision: Math.max(revision, page.compactRevision), serializable: true };
-    return (await call('kv/range', request, signal)).kvs?.[0];
+  }
+}
+
+/**
+ * What a compaction may have removed from a complete list. Nothing is missing if the list begins with the key's creation.
+ * @param {Version[]} versions
+ * @param {number} compacted
+ */
+function compactionNote(versions, compacted) {
+  if (compacted <= 0 || versions.at(-1)?.version === 1) {
+    return false;
+  }
+  return versions.length
+    ? `Versions that ended before revision ${compacted} are compacted.`
+    : `The history up to revision ${compacted} is compacted. If this key was deleted by then, no version of it is left.`;
+}
+
+/**
+ * @param {Version[]} versions
+ * @param {HTMLElement[]} values the preview of each version
+ * @param {(revision: number) => void} view
+ */
+function versionTable(versions, values, view) {
+  const number = /** @type {const} */ ('number');
+  const columns = [
+    { title: 'Revision' },
+    { title: 'Value' },
+    { title: 'Version', kind: number },
+    { title: 'Stored size', kind: number },
+    { title: '', kind: /** @type {const} */ ('action') },
+  ];
+  const rows = versions.map(({ revision, version, size }, at) => {
+    const open = h('button', { type: 'button', onclick: () => view(revision), 'data-focus': revision }, 'View');
+    return [String(revision), ...(size === null ? ['deleted'] : [values[at], version, bytes(size), open])];
+  });
+  return table('History', columns, rows);
+}
+
+/**
+ * A choice among the versions. It follows new versions until the user has chosen a revision.
+ * @param {string} id
+ * @param {number} place of the version that is selected by default, counted from the newest
+ * @param {number} chosen 0 if the user has not chosen
+ */
+function revisionChoice(id, place, chosen) {
+  const onchange = () => {
+    chosen = Number(select.value);
   };
-  const readValue = /** @param {number} revision */ async (revision) => {
-    const kv = await read(revision);
-    return kv && (kv.value ?? '');
+  const select = h('select', { id, onchange });
+  const offer = /** @param {Version[]} versions */ (versions) => {
+    const revisions = new Set([...versions.map(({ revision }) => revision), ...(chosen ? [chosen] : [])]);
+    replace(select, ...[...revisions].map((revision) => h('option', {}, revision)));
+    select.value = String(chosen || versions[place]?.revision);
   };
-  const showValue = /** @param {number} revision */ async (revision) => {
-    const kv = await read(revision);
-    const write = async () => {
-      if (await confirm(`Put back the value of revision ${revision}?`, show(key), 'Put back')) {
-        await putBack?.(kv).then(() => replace(detail), fail);
-      }
-    };
-    replace(
-      detail,
-      h('h3', {}, `The value of revision ${revision}`),
-      valueCard(key, fromBase64(kv?.value), { form: '', reveal: false }),
-      putBack && h('button', { type: 'button', onclick: write }, 'Put back'),
-    );
-  };
-  const showDifference = /** @param {Event} event */ (event) => {
+  return { select, offer };
+}
+
+/**
+ * The history of one key. The address holds the opened `revision`, or `from` and `to` of a comparison.
+ * @param {Uint8Array} key
+ * @param {URLSearchParams} options
+ * @param {AbortSignal} signal
+ * @param {((old: KeyValue) => Promise<boolean>) | null} putBack for a user who may write the key
+ */
+export function keyHistory(key, options, signal, putBack) {
+  const option = /** @param {string} name */ (name) => Number.parseInt(options.get(name) ?? '', 10) || 0;
+  /** What the user has opened below the list. */
+  let opened = { revision: option('revision'), from: option('from'), to: option('to') };
+  const isOpened = () => opened.revision > 0 || (opened.from > 0 && opened.to > 0);
+  const [from, to] = [revisionChoice('from', 1, opened.from), revisionChoice('to', 0, opened.to)];
+  const onsubmit = /** @param {Event} event */ (event) => {
     event.preventDefault();
-    const [a, b] = [Number(from.value), Number(to.value)];
-    Promise.all([readValue(a), readValue(b)]).then(([before, value]) => {
-      replace(detail, h('h3', {}, `From revision ${a} to ${b}`), difference(key, before, value));
-    }, fail);
+    open({ from: Number(from.select.value), to: Number(to.select.value) });
   };
-  const draw = /** @param {boolean} hasMore */ (hasMore) => {
-    const number = /** @type {const} */ ('number');
-    const action = /** @type {const} */ ('action');
-    const columns = [
-      { title: 'Revision' },
-      { title: 'Value' },
-      { title: 'Version', kind: number },
-      { title: 'Stored size', kind: number },
-      { title: '', kind: action },
-    ];
-    const kvs = versions.map(({ revision }) => ({ key: toBase64(key), mod_revision: String(revision) }));
-    const values = previews.cells(kvs, signal);
-    const rows = versions.map(({ revision, version, size }, at) => {
-      const onclick = () => showValue(revision).catch(fail);
-      const open = h('button', { type: 'button', onclick, 'data-focus': revision }, 'View');
-      const cells = size === null ? ['deleted'] : [values.get(kvs[at]), version, bytes(size), open];
-      return [String(revision), ...cells];
-    });
-    const older = () => load((versions.at(-1)?.revision ?? 0) - 1).catch(fail);
-    replace(
-      list,
-      table('History', columns, rows),
-      hasMore && h('button', { type: 'button', onclick: older, 'data-focus': 'older' }, 'Show older'),
-      !hasMore &&
-        compacted > 0 &&
-        h('p', { class: 'sum' }, `Versions that ended before revision ${compacted} are compacted.`),
-    );
-    for (const [at, select] of [to, from].entries()) {
-      const chosen = select.selectedIndex > at || (at === 1 && select.selectedIndex === 0) ? select.value : '';
-      replace(select, ...versions.map(({ revision }) => h('option', { value: revision }, String(revision))));
-      select.selectedIndex = Math.max(
-        versions.findIndex(({ revision }) => String(revision) === chosen),
-        -1,
-      );
-      if (select.selectedIndex < 0) {
-        select.selectedIndex = at;
-      }
-    }
-    compare.hidden = versions.length < 2;
-    element.hidden = versions.length === 0;
-  };
-  compare.append(
+  const compare = h(
+    'form',
+    { class: 'bar', onsubmit },
     h('label', { for: 'from' }, 'From'),
-    from,
+    from.select,
     h('label', { for: 'to' }, 'to'),
-    to,
+    to.select,
     h('button', {}, 'Compare'),
   );
+  const list = h('div', { class: 'rows changes' });
+  const note = h('div', {});
+  const detail = h('div', { class: 'view' });
+  const element = h(
+    'section',
+    { class: 'card view', hidden: true },
+    h('h2', {}, 'History'),
+    list,
+    note,
+    compare,
+    detail,
+  );
 
-  /** @param {number} [until] the newest revision of a further page */
-  const load = async (until) => {
-    const page = await post('/api/versions', { key: toBase64(key), until }, signal);
-    versions = until === undefined ? page.versions : [...versions, ...page.versions];
-    compacted = page.compactRevision;
-    draw(page.hasMore);
-  };
-  let wasDeleted = false;
-  /** Reads the list again. A key that is deleted shows its last value. */
-  const refresh = async () => {
-    await load();
-    const isDeleted = versions[0]?.size === null;
-    if (isDeleted && !wasDeleted && versions[1]) {
-      await showValue(versions[1].revision);
+  const valueParts = /** @param {number} revision */ async (revision) => {
+    const kv = await read(key, revision, signal);
+    if (!kv) {
+      return [h('p', {}, `The key was deleted at revision ${revision}.`)];
     }
-    wasDeleted = isDeleted;
+    const onclick = async () => (await putBack?.(kv)) && open({});
+    return [
+      h('h3', {}, `The value of revision ${revision}`),
+      valueCard(key, fromBase64(kv.value), { form: '', reveal: false }),
+      putBack && h('button', { type: 'button', onclick }, 'Put back'),
+    ];
   };
-  return { element, refresh: () => refresh().catch(fail) };
+  const differenceParts = /** @param {number} a @param {number} b */ async (a, b) => {
+    const kvs = await Promise.all([a, b].map((revision) => read(key, revision, signal)));
+    const [before, value] = kvs.map((kv) => kv && (kv.value ?? ''));
+    return [h('h3', {}, `From revision ${a} to ${b}`), difference(key, before, value)];
+  };
+  /** @param {number} [fallback] the revision to show if the user has opened nothing */
+  const drawDetail = async (fallback) => {
+    const asked = opened;
+    const revision = isOpened() ? asked.revision : fallback;
+    const parts = revision
+      ? valueParts(revision)
+      : isOpened()
+        ? differenceParts(asked.from, asked.to)
+        : Promise.resolve([]);
+    const children = await parts.catch((error) => [problem(error)]);
+    asked === opened && replace(detail, ...children);
+  };
+  /** @param {Partial<typeof opened>} wanted */
+  const open = async (wanted) => {
+    opened = { revision: 0, from: 0, to: 0, ...wanted };
+    signal.aborted || remember(opened);
+    await drawDetail();
+    isOpened() && detail.scrollIntoView({ block: 'nearest' });
+  };
+
+  const previews = new Previews();
+  let pages = pagesOf(options);
+  const older = () => {
+    remember({ pages: ++pages });
+    refresh();
+  };
+  let loads = 0;
+  /** The revision whose value is shown because the key is deleted. */
+  let lastValue = 0;
+  const load = async () => {
+    const number = ++loads;
+    const { versions, hasMore, compactRevision } = await readVersions(key, pages, signal);
+    if (number !== loads) {
+      return;
+    }
+    const kvs = versions.map(({ revision }) => ({ key: toBase64(key), mod_revision: String(revision) }));
+    const values = [...previews.cells(kvs, signal).values()];
+    replace(
+      list,
+      versions.length > 0 && versionTable(versions, values, (revision) => open({ revision })),
+      hasMore && h('button', { type: 'button', onclick: older, 'data-focus': 'older' }, 'Show older'),
+    );
+    const missing = !hasMore && compactionNote(versions, compactRevision);
+    replace(note, missing && h('p', { class: 'sum' }, missing));
+    from.offer(versions);
+    to.offer(versions);
+    compare.hidden = versions.length < 2;
+    element.hidden = versions.length === 0 && !missing;
+    const last = versions[0]?.size === null ? (versions[1]?.revision ?? 0) : 0;
+    const isDue = isOpened() ? !detail.hasChildNodes() : last !== lastValue;
+    lastValue = last;
+    isDue && (await drawDetail(last));
+  };
+  /** Reads the list again. A key that is deleted shows its last value. */
+  const refresh = () =>
+    load().catch((error) => {
+      element.hidden = false;
+      replace(note, problem(`The history may be out of date. ${error.message}`));
+    });
+  return { element, refresh };
 }

@@ -3,10 +3,23 @@
 import { call, post, Refused, throttled } from './api.js';
 import { endOf, equal, fromBase64, NO_END, parse, show, startsWith, toBase64 } from './bytes.js';
 import { h, popUp, problem, replace, table } from './dom.js';
-import { bytes, clock, count, counted } from './format.js';
-import { folderLink, keyLink, newKeyLink, SEPARATORS, separator, setSeparator } from './links.js';
+import { asOf, bytes, clock, count, counted, leaseId } from './format.js';
+import {
+  folderLink,
+  folderOf,
+  keyLink,
+  leaseLink,
+  newKeyLink,
+  pagesOf,
+  remember,
+  SEPARATORS,
+  separator,
+  setSeparator,
+  withOptions,
+} from './links.js';
 import { grants, readable } from './permissions.js';
 import { Previews } from './previews.js';
+import { LONGEST_QUEUE, queueOf, readQueue } from './queue.js';
 import { search } from './search.js';
 import { range } from './users.js';
 import { difference, preview } from './value.js';
@@ -16,7 +29,11 @@ import { watch } from './watch.js';
 /** @typedef {import('./watch.js').Change} Change */
 /** @typedef {import('./users.js').Grant} Grant */
 /** @typedef {{ name: Uint8Array, keys: number, kv?: undefined } | { name: Uint8Array, keys?: undefined, kv: KeyValue }} Row */
-/** @typedef {{ rows: Row[], hasMore: boolean, total: number, revision: number }} Listing */
+/** @typedef {{ rows: Row[], hasMore: boolean, total: number }} Listing */
+/**
+ * What a list shows. `more` is the text of the button for a further page.
+ * @typedef {{ sum: string, parts: import('./dom.js').Child[], more: string | false }} Content
+ */
 
 /** Keys read at once, and rows shown at once. */
 const PAGE = 200;
@@ -38,17 +55,17 @@ async function list(prefix, most, signal) {
     const keys = { key: toBase64(start.length ? start : NO_END), range_end: toBase64(end) };
     const answer = await call('kv/range', { ...keys, limit: PAGE, keys_only: true, serializable: true }, signal);
     const kvs = /** @type {KeyValue[]} */ (answer.kvs ?? []).map((kv) => ({ kv, key: fromBase64(kv.key) }));
-    return { kvs, left: Number(answer.count ?? 0), revision: Number(answer.header.revision) };
+    return { kvs, left: Number(answer.count ?? 0) };
   };
   /** @type {Row[]} */
   const rows = [];
   let page = await read(prefix);
-  const { left: total, revision } = page;
+  const total = page.left;
   let at = 0;
   while (at < page.kvs.length) {
     const { kv, key } = page.kvs[at];
     if (rows.length === most) {
-      return { rows, hasMore: true, total, revision };
+      return { rows, hasMore: true, total };
     }
     // A separator that a name begins with is no folder of its own.
     const slash = key.indexOf(separator(), prefix.length + 1);
@@ -73,75 +90,154 @@ async function list(prefix, most, signal) {
       at = 0;
     }
   }
-  return { rows, hasMore: false, total, revision };
+  return { rows, hasMore: false, total };
 }
 
 /**
- * @param {HTMLElement} view
+ * What is in a folder: its keys and folders by name, or the queue of a lock or an election in its order.
+ * @param {Uint8Array} prefix
+ * @param {number} pages
+ * @param {Previews} previews
  * @param {AbortSignal} signal
- * @param {{ argument: Uint8Array, session: import('./main.js').Session }} context
+ * @returns {Promise<Content>}
  */
-export async function keys(view, signal, { argument: prefix, session }) {
-  const granted = await grants(session, signal);
-  // The browser's Back returns to a search.
-  /** @type {{ part?: string, deleted?: boolean }} */
-  const earlier = history.state ?? {};
-  const field = h('input', { id: 'search', spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off' });
-  const mode = h(
-    'select',
-    { 'aria-label': 'Search by', onchange: () => changeMode() },
-    h('option', {}, 'Prefix'),
-    h('option', { selected: !!earlier.part }, 'Name contains'),
-  );
+async function folder(prefix, pages, previews, signal) {
+  const { rows, hasMore, total } = await list(prefix, pages * PAGE, signal);
+  const kvs = rows.flatMap(({ kv }) => kv ?? []);
+  if (total <= LONGEST_QUEUE && kvs.map(queueOf).some((queue) => queue && equal(queue, prefix))) {
+    const queue = await readQueue(prefix, pages * PAGE, signal);
+    const note = 'These keys are named after their leases, as in a lock or an election. The oldest key is first.';
+    return {
+      sum: counted(queue.total, 'key'),
+      parts: [h('p', { class: 'sum' }, note), queueTable(prefix, queue.kvs, previews.cells(queue.kvs, signal))],
+      more: queue.total > queue.kvs.length && 'Show more',
+    };
+  }
+  const sizes = await sizesOf(rows, signal);
+  return {
+    sum: counted(total, 'key'),
+    parts: [rows.length > 0 && rowTable(prefix, rows, sizes, previews.cells(kvs, signal))],
+    more: hasMore && 'Show more',
+  };
+}
+
+/**
+ * The controls for a search. Each search is a new address.
+ * @param {Uint8Array} prefix
+ * @param {string} part the text that names must contain, if any
+ * @param {boolean} isDeleted whether deleted keys are listed
+ * @param {{ isWatching: () => boolean, reload: () => void }} view
+ * @param {import('./dom.js').Child[]} others the other controls in the bar
+ */
+function searchBar(prefix, part, isDeleted, { isWatching, reload }, ...others) {
+  const typing = { spellcheck: 'false', autocomplete: 'off', autocapitalize: 'off' };
+  const field = h('input', { id: 'search', 'data-focus': 'search', value: part || show(prefix), ...typing });
+  // A prefix that is no folder was itself a search, and must not narrow the next one.
+  const scope = part ? prefix : folderOf(prefix);
   const isByPrefix = () => mode.selectedIndex === 0;
-  const resetField = (part = '') => {
+  const label = () => {
     field.setAttribute('aria-label', mode.value);
-    field.value = isByPrefix() ? show(prefix) : part;
-    field.placeholder = isByPrefix() || prefix.length === 0 ? 'all keys' : `in ${show(prefix)}`;
+    field.placeholder = isByPrefix() || scope.length === 0 ? 'all keys' : `in ${show(scope)}`;
   };
   const changeMode = () => {
-    resetField();
-    find();
+    const [text, start] = [field.value, show(scope)];
+    field.value = isByPrefix() ? start + text : text.slice(text.startsWith(start) ? start.length : 0);
+    label();
   };
+  const mode = h(
+    'select',
+    { 'aria-label': 'Search by', onchange: changeMode },
+    h('option', {}, 'Prefix'),
+    h('option', { selected: part !== '' }, 'Name contains'),
+  );
   const submit = /** @param {Event} event */ (event) => {
     event.preventDefault();
-    if (!isByPrefix() || equal(parse(field.value), prefix)) {
-      return find();
+    const [where, contains] = isByPrefix() ? [parse(field.value), ''] : [scope, field.value];
+    if (equal(where, prefix) && contains === part && deleted.checked === isDeleted) {
+      return reload();
     }
-    location.hash = folderLink(parse(field.value));
-    history.replaceState({ deleted: deleted.checked }, '');
+    location.hash = withOptions(folderLink(where), { contains, deleted: deleted.checked, watch: isWatching() });
+  };
+  const deleted = h('input', { type: 'checkbox', checked: isDeleted, onchange: submit, 'data-focus': 'deleted' });
+  label();
+  return h(
+    'form',
+    { class: 'bar', role: 'search', onsubmit: submit },
+    mode,
+    field,
+    h('button', { 'data-focus': 'submit' }, 'Search'),
+    h('label', { class: 'check' }, deleted, 'Deleted keys'),
+    ...others,
+  );
+}
+
+/**
+ * The address holds the options `contains`, `deleted`, `watch` and `pages`.
+ * @param {HTMLElement} view
+ * @param {AbortSignal} signal
+ * @param {import('./main.js').Context} context
+ */
+export async function keys(view, signal, { argument: prefix, options, session }) {
+  const granted = await grants(session, signal);
+  const [part, deleted] = [options.get('contains') ?? '', options.has('deleted')];
+  const previews = new Previews();
+  let pages = pagesOf(options);
+  const read = async () => {
+    if (part || deleted) {
+      return search({ ranges: readable(granted, prefix), part: parse(part), deleted }, pages, signal);
+    }
+    return folder(prefix, pages, previews, signal).catch((error) => {
+      if (!(error instanceof Refused && error.isDenied)) {
+        throw error;
+      }
+      live.remove();
+      return grants(session, signal).then((now) => allowed(now, pages, signal));
+    });
+  };
+  const sum = h('p', { class: 'sum', role: 'status' }, 'Reading…');
+  const age = h('span', { class: 'sum' });
+  const [changes, notice] = [h('div', {}), h('div', {})];
+  const rows = h('div', { id: 'keys', class: 'rows', onkeydown: step });
+  const showMore = () => {
+    remember({ pages: ++pages });
+    load();
+  };
+  let [loads, lastRead] = [0, ''];
+  const load = async () => {
+    const number = ++loads;
+    try {
+      const content = await read();
+      if (number === loads) {
+        const more =
+          content.more && h('button', { type: 'button', onclick: showMore, 'data-focus': 'more' }, content.more);
+        replace(sum, content.sum);
+        replace(age, watching ? 'Live' : asOf());
+        replace(rows, ...content.parts, more);
+        replace(notice);
+        lastRead = asOf();
+      }
+    } catch (error) {
+      replace(age, lastRead);
+      replace(notice, problem(error));
+      lastRead || replace(sum);
+    }
   };
   /** @type {AbortController | null} */
   let watching = null;
-  const toggle = async () => {
-    live.setAttribute('aria-pressed', String(!watching));
-    if (watching) {
-      watching.abort();
-      watching = null;
-      return replace(changes);
-    }
-    watching = new AbortController();
-    await follow(prefix, AbortSignal.any([signal, watching.signal]), changes, load);
+  /** @param {boolean} isOn */
+  const setWatch = async (isOn) => {
+    watching?.abort();
+    watching = isOn ? new AbortController() : null;
+    live.setAttribute('aria-pressed', String(isOn));
+    remember({ watch: isOn });
+    replace(changes);
+    const stop = /** @param {Error} error */ (error) => {
+      setWatch(false);
+      replace(changes, problem(`The watch has ended. ${error.message}`));
+    };
+    await (watching ? follow(prefix, AbortSignal.any([signal, watching.signal]), changes, load, stop) : load());
   };
-  const live = h('button', { type: 'button', 'aria-pressed': 'false', onclick: toggle }, 'Watch');
-  const sum = h('p', { class: 'sum', role: 'status' });
-  const rows = h('div', { id: 'keys', class: 'rows', onkeydown: step });
-  const changes = h('div', {});
-  const listed = h('section', { class: 'card' }, sum, rows);
-  const found = h('section', { class: 'card rows', hidden: true });
-  let searching = new AbortController();
-  const find = () => {
-    searching.abort();
-    searching = new AbortController();
-    const part = isByPrefix() ? '' : field.value;
-    history.replaceState({ part, deleted: deleted.checked }, '');
-    const isOn = part !== '' || deleted.checked;
-    [found.hidden, listed.hidden] = [!isOn, isOn];
-    replace(found, h('p', { class: 'sum' }, 'Searching…'));
-    const query = { ranges: readable(granted, prefix), part: parse(part), deleted: deleted.checked };
-    isOn && search(found, query, AbortSignal.any([signal, searching.signal]));
-  };
-  const deleted = h('input', { type: 'checkbox', checked: earlier.deleted, onchange: submit });
+  const live = h('button', { type: 'button', onclick: () => setWatch(!watching) }, 'Watch');
   const option = /** @param {string} one */ (one) => h('option', { selected: one.charCodeAt(0) === separator() }, one);
   const regroup = () => {
     setSeparator(separators.value);
@@ -150,66 +246,39 @@ export async function keys(view, signal, { argument: prefix, session }) {
   };
   const separators = h('select', { onchange: regroup }, ...SEPARATORS.map(option));
   const folders = h('nav', { 'aria-label': 'Folders', class: 'path' }, ...path(prefix));
+  const refresh = h('button', { type: 'button', class: 'link', onclick: load }, 'Refresh');
+  const everywhere = withOptions(folderLink(new Uint8Array()), { contains: part, deleted });
+  const scope = ['Only keys in ', h('span', { class: 'key' }, show(prefix)), ' are searched. '];
   replace(
     view,
     h('h1', { class: 'hidden' }, 'Keys'),
-    h(
-      'form',
-      { class: 'bar', role: 'search', onsubmit: submit },
-      mode,
-      field,
-      h('button', {}, 'Search'),
-      h('label', { class: 'check' }, deleted, 'Deleted keys'),
+    searchBar(
+      prefix,
+      part,
+      deleted,
+      { isWatching: () => !!watching, reload: load },
       h('label', { class: 'check' }, 'Separator', separators),
       live,
       granted.some((grant) => grant.write) && h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key'),
     ),
     prefix.length > 0 && folders,
+    prefix.length > 0 && part !== '' && h('p', {}, ...scope, h('a', { href: everywhere }, 'Search all keys')),
     changes,
-    found,
-    listed,
+    notice,
+    h('section', { class: 'card' }, h('div', { class: 'age' }, sum, h('span', {}, age, ' ', refresh)), rows),
   );
-  resetField(earlier.part);
-  find();
-
-  let most = PAGE;
-  const previews = new Previews();
-  const load = async () => {
-    const listing = await list(prefix, most, signal);
-    const sizes = await sizesOf(listing.rows, signal);
-    const kvs = listing.rows.flatMap(({ kv }) => kv ?? []);
-    const values = previews.cells(kvs, signal);
-    const more = () => {
-      most += PAGE;
-      load();
-    };
-    replace(sum, counted(listing.total, 'key'));
-    replace(
-      rows,
-      listing.rows.length > 0 && rowTable(prefix, listing.rows, sizes, values),
-      listing.hasMore && h('button', { type: 'button', onclick: more, 'data-focus': 'more' }, 'Show more'),
-    );
-    return listing;
-  };
-  try {
-    await load();
-  } catch (error) {
-    if (!(error instanceof Refused) || !session.user || session.isAdmin || error.needsLogin) {
-      throw error;
-    }
-    live.remove();
-    replace(rows, ...allowed(granted, signal));
-  }
+  signal.aborted || (await setWatch(options.has('watch')));
 }
 
 /**
- * Shows the changes of a folder, and brings its list up to date after them.
+ * Shows the changes of a folder, and brings its list up to date after them. Resolves after the first reading.
  * @param {Uint8Array} prefix
  * @param {AbortSignal} signal
  * @param {HTMLElement} place
- * @param {() => Promise<Listing>} load
+ * @param {() => Promise<void>} load
+ * @param {(error: Error) => void} stop called if the watch fails
  */
-async function follow(prefix, signal, place, load) {
+async function follow(prefix, signal, place, load, stop) {
   /** @type {{ time: Date, change: Change }[]} */
   let newest = [];
   const draw = () => {
@@ -225,7 +294,8 @@ async function follow(prefix, signal, place, load) {
       const name = h('a', { href: keyLink(key) }, show(key));
       const what = type === 'DELETE' ? 'deleted' : kv.version === '1' ? 'created' : 'changed';
       const [before, value] = [prev_kv && (prev_kv.value ?? ''), type === 'DELETE' ? undefined : (kv.value ?? '')];
-      const onclick = () => popUp(`${show(key)} at revision ${kv.mod_revision}`, difference(key, before, value));
+      const onclick = () =>
+        popUp(`${show(key)} at revision ${kv.mod_revision}`, difference(key, before, value), signal);
       const open = { type: 'button', class: 'key link', onclick, 'data-focus': `${kv.mod_revision} ${kv.key}` };
       const shown = h('button', open, preview(key, fromBase64(value ?? before)));
       return [h('span', { class: 'key' }, name), what, shown, clock(time), kv.mod_revision];
@@ -235,9 +305,8 @@ async function follow(prefix, signal, place, load) {
   };
   const refresh = throttled(REST, signal, () => {
     draw();
-    load().catch(() => {});
+    return load();
   });
-  draw();
   const report = /** @param {Change[]} changes */ (changes) => {
     const time = new Date();
     newest = [
@@ -250,16 +319,26 @@ async function follow(prefix, signal, place, load) {
     refresh();
   };
   const keys = { key: prefix.length ? prefix : NO_END, end: endOf(prefix) };
-  try {
-    let from = (await load()).revision + 1;
+  // The revision is read before the list, so that no change falls between the list and the watch.
+  const begin = async () => {
+    const { header } = await call(
+      'kv/range',
+      { key: toBase64(keys.key), count_only: true, serializable: true },
+      signal,
+    );
+    draw();
+    await load();
+    return Number(header.revision) + 1;
+  };
+  const first = begin();
+  const run = async () => {
+    let from = await first;
     while ((await watch({ ...keys, from, withPrevious: true }, signal, report)) === 'compacted') {
-      from = (await load()).revision + 1;
+      from = await begin();
     }
-  } catch (error) {
-    if (!signal.aborted) {
-      replace(place, problem(error));
-    }
-  }
+  };
+  run().catch((error) => signal.aborted || stop(error));
+  await Promise.allSettled([first]);
 }
 
 /**
@@ -275,6 +354,11 @@ function path(prefix) {
     const isHere = start === prefix.length;
     const href = folderLink(prefix.slice(0, start));
     links.push(h('a', { class: 'key', href, 'aria-current': isHere && 'page' }, part));
+  }
+  if (start < prefix.length) {
+    links.push(
+      h('a', { class: 'key', href: folderLink(prefix), 'aria-current': 'page' }, `${show(prefix.slice(start))}…`),
+    );
   }
   return links;
 }
@@ -314,11 +398,7 @@ function rowTable(prefix, rows, sizes, values) {
   ];
   const cells = rows.map(({ name, keys, kv }, at) => {
     const href = kv ? keyLink(name) : folderLink(name);
-    const link = h(
-      'a',
-      { href, 'data-focus': href, class: kv ? 'key' : 'key folder' },
-      show(name.slice(start)) || '(empty name)',
-    );
+    const link = h('a', { href, class: kv ? 'key' : 'key folder' }, show(name.slice(start)) || '(empty name)');
     return [
       link,
       kv && values.get(kv),
@@ -332,11 +412,33 @@ function rowTable(prefix, rows, sizes, values) {
 }
 
 /**
+ * @param {Uint8Array} prefix
+ * @param {KeyValue[]} kvs oldest first
+ * @param {Map<KeyValue, HTMLElement>} values
+ */
+function queueTable(prefix, kvs, values) {
+  const titles = ['Name', 'Place', 'Value', 'Lease'].map((title) => ({ title }));
+  const cells = kvs.map((kv, at) => {
+    const [key, lease] = [fromBase64(kv.key), leaseId(kv.lease ?? '0')];
+    return [
+      h('a', { href: keyLink(key), class: 'key' }, show(key.slice(prefix.length)) || '(empty name)'),
+      at === 0 ? h('b', {}, '1: holds the lock or leads') : `${at + 1}: waits`,
+      values.get(kv),
+      kv.lease ? h('a', { href: leaseLink(lease), class: 'key' }, lease) : 'none',
+      kv.create_revision,
+    ];
+  });
+  return table('Queue', [...titles, { title: 'Created at revision', kind: 'number' }], cells);
+}
+
+/**
  * The arrows go from row to row.
  * @param {KeyboardEvent} event
  */
 function step(event) {
-  const links = [.../** @type {HTMLElement} */ (event.currentTarget).querySelectorAll('a')];
+  const links = [.../** @type {HTMLElement} */ (event.currentTarget).querySelectorAll('a')].filter(
+    (link) => !link.closest('td + td'),
+  );
   const at = links.indexOf(/** @type {HTMLAnchorElement} */ (event.target));
   const next = { ArrowDown: at + 1, ArrowUp: at - 1, Home: 0, End: links.length - 1 }[event.key];
   if (at >= 0 && next !== undefined) {
@@ -348,22 +450,27 @@ function step(event) {
 /**
  * Where a user may not see this folder: what it may see. A range is no folder, so its keys are listed.
  * @param {Grant[]} granted
+ * @param {number} pages
  * @param {AbortSignal} signal
+ * @returns {Promise<Content>}
  */
-function allowed(granted, signal) {
-  const links = granted
-    .filter((grant) => grant.read)
-    .map((grant) => {
-      const [key, end] = [fromBase64(grant.key), fromBase64(grant.rangeEnd)];
-      if (end.length === 0 || equal(end, endOf(key))) {
-        return h('li', {}, h('a', { class: 'key', href: end.length ? folderLink(key) : keyLink(key) }, show(key)));
-      }
-      const place = h('div', {});
-      search(place, { ranges: [{ key: grant.key, end: grant.rangeEnd }] }, signal);
-      return h('li', {}, h('span', { class: 'key' }, range(key, end)), place);
-    });
-  if (links.length === 0) {
-    return [h('p', {}, 'Your roles do not allow you to read any key.')];
-  }
-  return [h('p', {}, 'You may not see all of these keys. You may see:'), h('ul', {}, ...links)];
+async function allowed(granted, pages, signal) {
+  let hasMore = false;
+  const item = /** @param {Grant} grant */ async (grant) => {
+    const [key, end] = [fromBase64(grant.key), fromBase64(grant.rangeEnd)];
+    if (end.length === 0 || equal(end, endOf(key))) {
+      return h('li', {}, h('a', { class: 'key', href: end.length ? folderLink(key) : keyLink(key) }, show(key)));
+    }
+    const { sum, parts, more } = await search({ ranges: [{ key: grant.key, end: grant.rangeEnd }] }, pages, signal);
+    hasMore ||= !!more;
+    return h('li', {}, h('span', { class: 'key' }, range(key, end)), h('p', { class: 'sum' }, sum), ...parts);
+  };
+  const items = await Promise.all(granted.filter((grant) => grant.read).map(item));
+  return {
+    sum: items.length
+      ? 'You may not see all of these keys. You may see:'
+      : 'Your roles do not allow you to read any key.',
+    parts: [items.length > 0 && h('ul', {}, ...items)],
+    more: hasMore && 'Show more',
+  };
 }

@@ -17,19 +17,46 @@ export const newKeyLink = (prefix) => `#/new/${encode(show(prefix))}`;
 /** @param {string} id */
 export const leaseLink = (id) => `#/leases/${id}`;
 
+/** @typedef {Record<string, string | number | boolean>} Options an option that is empty, 0 or false is left out */
+
 /**
- * The view's name, and the bytes behind it.
+ * Adds options to an address, or changes them. They hold the state of a view, such as a search or an opened version.
+ * @param {string} link
+ * @param {Options} changes
+ */
+export function withOptions(link, changes) {
+  const { options } = readLink(link);
+  for (const [name, value] of Object.entries(changes)) {
+    value ? options.set(name, String(value)) : options.delete(name);
+  }
+  return link.split('?')[0] + (options.size > 0 ? `?${options}` : '');
+}
+
+/**
+ * Records options in the address of the open view, without a new entry in the browser's history.
+ * @param {Options} changes
+ */
+export const remember = (changes) => history.replaceState(history.state, '', withOptions(location.hash, changes));
+
+/**
+ * How many pages of a list are shown. *Show more* adds a page.
+ * @param {URLSearchParams} options
+ */
+export const pagesOf = (options) => Math.max(Number.parseInt(options.get('pages') ?? '', 10) || 1, 1);
+
+/**
+ * The view's name, the bytes behind it, and the options.
  * @param {string} hash
  */
 export function readLink(hash) {
-  const [, view, rest] = hash.match(/^#\/([a-z]*)\/?(.*)$/s) ?? [];
+  const [, view, rest, query] = hash.match(/^#\/([a-z]*)\/?([^?]*)(.*)$/s) ?? [];
   let text = rest ?? '';
   try {
     text = decodeURIComponent(text);
   } catch {
     // Typed by hand: as it is.
   }
-  return { view: view ?? '', argument: parse(text), text };
+  return { view: view ?? '', argument: parse(text), text, options: new URLSearchParams(query) };
 }
 
 /** The characters that can end the name of a folder. */
@@ -37,6 +64,12 @@ export const SEPARATORS = ['/', ':', '.', '-', '_', '|'];
 
 /** The byte that does. The browser remembers it. */
 export const separator = () => (localStorage.getItem('separator') ?? '/').charCodeAt(0);
+
+/**
+ * The folder that a key or a prefix is in.
+ * @param {Uint8Array} name
+ */
+export const folderOf = (name) => name.slice(0, name.lastIndexOf(separator()) + 1);
 
 /** @param {string} character */
 export const setSeparator = (character) => localStorage.setItem('separator', character);

@@ -1,6 +1,6 @@
 // The form to log in, and why a login cannot succeed while there is no leader.
 
-import { get, logIn, repeat } from './api.js';
+import { get, lastUser, logIn, repeat } from './api.js';
 import { h, problem, replace } from './dom.js';
 
 /** @typedef {import('./main.js').Session} Session */
@@ -15,6 +15,7 @@ const PAUSE = 2000;
  *   saved afterwards
  */
 export async function login(view, signal, { session, done, hasDraft }) {
+  const previous = lastUser();
   const name = h('input', {
     id: 'user',
     autocomplete: 'username',
@@ -31,6 +32,10 @@ export async function login(view, signal, { session, done, hasDraft }) {
     button.disabled = true;
     try {
       await logIn(name.value, password.value);
+      if (previous !== null && previous !== name.value) {
+        // The previous user's view may be forbidden to this user.
+        history.replaceState(null, '', '#/');
+      }
       done();
     } catch (error) {
       replace(problems, problem(error));
@@ -45,6 +50,12 @@ export async function login(view, signal, { session, done, hasDraft }) {
       { class: 'card login', onsubmit: send },
       h('h1', {}, 'Log in'),
       cluster,
+      previous !== null &&
+        h(
+          'p',
+          { class: 'note' },
+          'Your login has ended: it has expired, or the users or their permissions have changed.',
+        ),
       hasDraft && h('p', { role: 'status' }, 'Your changes are kept. Save them after the login.'),
       h('label', { for: 'user' }, 'User'),
       name,
@@ -62,7 +73,7 @@ export async function login(view, signal, { session, done, hasDraft }) {
     }
   };
   warn(outage(session));
-  await repeat(PAUSE, signal, async () => {
+  repeat(PAUSE, signal, async () => {
     warn(await get('/api/session', signal).then(outage, (error) => error.message));
   });
 }

@@ -2,9 +2,10 @@
 
 import { get, logOut, Refused, Unreachable } from './api.js';
 import { visible } from './bytes.js';
-import { h, problem, replace } from './dom.js';
+import { h, keepFocus, problem, replace } from './dom.js';
+import { mayDiscard, newKey } from './editor.js';
 import { clearHealth, healthLine, pollHealth } from './health.js';
-import { key, newKey } from './key.js';
+import { key } from './key.js';
 import { keys } from './keys.js';
 import { leases } from './leases.js';
 import { readLink } from './links.js';
@@ -17,9 +18,12 @@ import { users } from './users.js';
  *   joinsItself: boolean,
  *   isAdmin: boolean, hasLeader: boolean, unreached: string[] }} Session
  */
-/** @typedef {{ user?: string | null, draft?: import('./key.js').Draft }} Kept */
-/** @typedef {{ argument: Uint8Array, text: string, session: Session, kept: Kept }} Context */
-/** @typedef {(view: HTMLElement, signal: AbortSignal, context: Context) => Promise<unknown>} View */
+/** @typedef {{ user?: string | null, draft?: import('./editor.js').Draft }} Kept */
+/** @typedef {{ argument: Uint8Array, text: string, options: URLSearchParams, session: Session, kept: Kept }} Context */
+/**
+ * A view resolves when it has been drawn, and keeps itself up to date until the signal.
+ * @typedef {(view: HTMLElement, signal: AbortSignal, context: Context) => Promise<unknown>} View
+ */
 
 /** @type {Record<string, { title: string, tab: string, open: View }>} */
 const VIEWS = {
@@ -31,6 +35,8 @@ const VIEWS = {
   users: { title: 'Users', tab: 'users', open: users },
 };
 const TABS = ['', 'keys', 'leases', 'users'];
+/** Milliseconds after scrolling until the position is recorded. Browsers limit the rate of changes to the history. */
+const SCROLL_REST = 100;
 
 const tabs = TABS.map((name) => h('a', { href: `#/${name}` }, VIEWS[name].title));
 const nav = h('nav', { 'aria-label': 'Views' }, ...tabs);
@@ -70,17 +76,22 @@ async function open(event) {
     }
     nav.hidden = mustLogIn;
     replace(who, ...greeting(session));
-    replace(main, place);
+    // A search opens a new view, in which its control gets the focus again. A link that was followed is gone.
+    const restoreFocus = document.activeElement?.closest('[role=search]') && keepFocus(main);
+    main.replaceChildren(place);
     if (event?.type === 'hashchange') {
       window.scrollTo(0, 0);
-      // The link that was followed may be gone, and the focus with it.
-      document.activeElement === document.body && main.focus({ preventScroll: true });
+      !restoreFocus && document.activeElement === document.body && main.focus({ preventScroll: true });
     }
     mustLogIn ? clearHealth() : pollHealth(signal);
     if (mustLogIn) {
       return await login(place, signal, { session, done: open, hasDraft: kept.draft !== undefined });
     }
     await show(place, signal, { ...link, session, kept });
+    if (!signal.aborted) {
+      restoreFocus?.();
+      keepScroll(signal);
+    }
   } catch (error) {
     if (!signal.aborted) {
       const again = h('button', { type: 'button', onclick: open }, 'Try again');
@@ -90,11 +101,31 @@ async function open(event) {
   }
 }
 
+/**
+ * Scrolls to where this entry of the browser's history was left, and records the position from now on. The browser
+ * cannot do it, because a view is drawn only after its requests.
+ * @param {AbortSignal} signal
+ */
+function keepScroll(signal) {
+  history.state && window.scrollTo(0, history.state.scroll);
+  const record = () => signal.aborted || history.replaceState({ scroll: window.scrollY }, '');
+  let timer = 0;
+  const recordSoon = () => {
+    clearTimeout(timer);
+    timer = window.setTimeout(record, SCROLL_REST);
+  };
+  window.addEventListener('scroll', recordSoon, { signal });
+  window.addEventListener('click', record, { signal, capture: true });
+}
+
 /** @param {Session} session */
 function greeting({ release, apiVersion, hasUsers, user, member }) {
   const leave = () => {
-    logOut();
-    open(new Event('logout'));
+    if (mayDiscard(kept)) {
+      logOut();
+      history.replaceState(null, '', '#/');
+      open(new Event('logout'));
+    }
   };
   return [
     h('span', { class: 'member', title: `${release}, with the API of etcd ${apiVersion}` }, visible(member)),
@@ -123,7 +154,11 @@ function skip(event) {
   main.focus();
 }
 
-window.addEventListener('hashchange', open);
+history.scrollRestoration = 'manual';
+window.addEventListener('hashchange', (event) =>
+  mayDiscard(kept) ? open(event) : history.pushState(null, '', event.oldURL),
+);
+window.addEventListener('beforeunload', (event) => kept.draft && event.preventDefault());
 window.addEventListener('login', open);
 // What a button asked for, and the server did not give.
 window.addEventListener('unhandledrejection', (event) => {

@@ -92,7 +92,7 @@ export async function overview(view, signal) {
     users,
   );
   const showUsers = await top(sizes, users, signal);
-  await repeat(PAUSE, signal, async () => {
+  repeat(PAUSE, signal, async () => {
     // The line of the cluster's health tells if the member does not answer.
     await Promise.all([load(), showUsers()]).catch(() => {});
   });

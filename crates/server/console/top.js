@@ -3,14 +3,17 @@
 import { get, Refused } from './api.js';
 import { fromBase64, short, show, visible } from './bytes.js';
 import { h, replace, table } from './dom.js';
-import { bytes, count, rate } from './format.js';
+import { ago, asOf, bytes, count, millis, rate } from './format.js';
 import { folderLink } from './links.js';
 
-/** @typedef {{ name: string, countedMs: number, reads: number, writes: number, others: number, events: number, bytes: number }} Row */
+/** @typedef {'reads' | 'writes' | 'others' | 'events' | 'bytes' | 'timeUs'} Counter */
+/** @typedef {Record<Counter, number> & { name: string, countedMs: number, connections: number, watchers: number }} Row */
 /** @typedef {{ countedMs: number, prefixes: Row[], users: Row[], clients: Row[] }} Busiest */
 /** @typedef {{ prefix: string, isRest: boolean, bytes: number, liveBytes: number, keys: number }} Largest */
 
 const SHOWN = 10;
+/** The clients with the most watchers or connections that are shown even if they are not among the busiest. */
+const HOLDERS = 3;
 /** The largest prefixes change slowly, and take the server more work. */
 const PAUSE = 60_000;
 
@@ -49,42 +52,68 @@ function largest(rows) {
       ? h('span', {}, prefix(row.prefix, ''), ' (keys directly below)')
       : prefix(row.prefix, '(keys without a separator)');
   const cells = rows.map((row) => [name(row), bytes(row.bytes), bytes(row.liveBytes), count(row.keys)]);
-  return card('Largest prefixes', table('Largest prefixes', LARGEST, cells));
+  return card('Largest prefixes', asOf(), table('Largest prefixes', LARGEST, cells));
 }
 
 /**
- * @param {string} title
- * @param {string} column
- * @param {(name: string) => Node | string} named
+ * The rates between two samples, highest first.
  * @param {Row[]} rows
  * @param {Row[]} before
  * @param {number} seconds
  */
-function busiest(title, column, named, rows, before, seconds) {
+function rates(rows, before, seconds) {
   const known = new Map(before.map((row) => [row.name, row]));
-  const rates = rows.map((row) => {
+  const all = rows.map((row) => {
     const last = known.get(row.name);
     // One that has been counted for a shorter time than before has begun again at zero.
     const old = last && last.countedMs <= row.countedMs ? last : undefined;
-    const since = /** @param {'reads' | 'writes' | 'others' | 'events' | 'bytes'} key */ (key) =>
-      Math.max(row[key] - (old?.[key] ?? 0), 0) / seconds;
-    const [reads, writes, others, events] = [since('reads'), since('writes'), since('others'), since('events')];
-    return { name: row.name, reads, writes, events, bytes: since('bytes'), all: reads + writes + others + events };
+    const of = /** @param {Counter} key */ (key) => Math.max(row[key] - (old?.[key] ?? 0), 0) / seconds;
+    return { ...row, of, total: of('reads') + of('writes') + of('others') + of('events') };
   });
-  const busy = rates.filter((row) => row.all > 0).sort((a, b) => b.all - a.all);
-  const numbers = ['Reads', 'Writes', 'Events', 'Bytes'];
-  const columns = [{ title: column }, ...numbers.map((title) => ({ title, kind: /** @type {const} */ ('number') }))];
-  const cells = busy
-    .slice(0, SHOWN)
-    .map((row) => [named(row.name), rate(row.reads), rate(row.writes), rate(row.events), `${bytes(row.bytes)}/s`]);
-  return busy.length > 0 && card(title, table(title, columns, cells));
+  return all.sort((a, b) => b.total - a.total);
 }
 
 /**
+ * @param {{ title: string, column: string, named: (name: string) => Node | string, areClients: boolean }} kind
+ *   only clients hold connections and watchers
+ * @param {ReturnType<typeof rates>} rows
+ * @param {string} period
+ */
+function busiest({ title, column, named, areClients }, rows, period) {
+  const most = /** @param {'total' | 'watchers' | 'connections'} key @param {number} length */ (key, length) =>
+    rows
+      .filter((row) => row[key] > 0)
+      .sort((a, b) => b[key] - a[key])
+      .slice(0, length);
+  const shown = new Set([...most('total', SHOWN), ...most('watchers', HOLDERS), ...most('connections', HOLDERS)]);
+  const held = areClients ? ['Connections', 'Watchers'] : [];
+  const numbers = ['Total', 'Reads', 'Writes', 'Other', 'Events', 'Bytes', 'Time', ...held];
+  const columns = [{ title: column }, ...numbers.map((title) => ({ title, kind: /** @type {const} */ ('number') }))];
+  const cells = [...shown].map(({ name, total, of, connections, watchers }) => [
+    h('div', { class: 'wrap' }, named(name)),
+    ...[total, of('reads'), of('writes'), of('others'), of('events')].map(rate),
+    `${bytes(of('bytes'))}/s`,
+    `${millis(of('timeUs') / 1000)}/s`,
+    count(connections),
+    count(watchers),
+  ]);
+  const note = `${period}, sorted by the total. Other requests include lease renewals.`;
+  return cells.length > 0 && card(title, note, h('div', { class: 'loads' }, table(title, columns, cells)));
+}
+
+const KINDS = /** @type {const} */ ([
+  { list: 'prefixes', title: 'Busiest prefixes', column: 'Prefix', named: requested, areClients: false },
+  { list: 'users', title: 'Busiest users', column: 'User', named: user, areClients: true },
+  { list: 'clients', title: 'Busiest clients', column: 'Address', named: String, areClients: true },
+]);
+
+/**
  * @param {string} title
+ * @param {string} note
  * @param {Node} content
  */
-const card = (title, content) => h('section', { class: 'card' }, h('h2', {}, title), content);
+const card = (title, note, content) =>
+  h('section', { class: 'card' }, h('h2', {}, title), h('small', {}, note), content);
 
 /**
  * Shows the tables to users who may see them.
@@ -96,13 +125,13 @@ const card = (title, content) => h('section', { class: 'card' }, h('h2', {}, tit
 export async function top(sizePlace, loadPlace, signal) {
   /** @type {Busiest | undefined} */
   let before;
-  /** @type {Largest[]} */
-  let sizes = [];
   let measured = Number.NEGATIVE_INFINITY;
   const load = async () => {
     if (performance.now() - measured > PAUSE) {
-      sizes = await get('/api/usage', signal);
+      /** @type {Largest[]} */
+      const sizes = await get('/api/usage', signal);
       measured = performance.now();
+      replace(sizePlace, sizes.length > 0 && largest(sizes));
     }
     /** @type {Busiest} */
     const now = await get('/api/top', signal);
@@ -110,12 +139,11 @@ export async function top(sizePlace, loadPlace, signal) {
     const old = before && before.countedMs < now.countedMs ? before : undefined;
     const seconds = Math.max(now.countedMs - (old?.countedMs ?? 0), 1) / 1000;
     before = now;
-    replace(sizePlace, sizes.length > 0 && largest(sizes));
+    const span = ago(Math.max(Math.round(seconds), 1) * 1000);
+    const period = old ? `Averages of the last ${span}` : `Averages since this member started, ${span} ago`;
     replace(
       loadPlace,
-      busiest('Busiest prefixes', 'Prefix', requested, now.prefixes, old?.prefixes ?? [], seconds),
-      busiest('Busiest users', 'User', user, now.users, old?.users ?? [], seconds),
-      busiest('Busiest clients', 'Address', String, now.clients, old?.clients ?? [], seconds),
+      ...KINDS.map((kind) => busiest(kind, rates(now[kind.list], old?.[kind.list] ?? [], seconds), period)),
     );
   };
   const tryLoad = () =>
@@ -123,6 +151,8 @@ export async function top(sizePlace, loadPlace, signal) {
       if (!(error instanceof Refused) || error.needsLogin) {
         throw error;
       }
+      // The last rates must not pass for current ones.
+      replace(loadPlace);
     });
   await tryLoad();
   return tryLoad;

@@ -1,11 +1,14 @@
 // Users and roles. They are changed with etchctl.
 
-import { get } from './api.js';
+import { get, repeat } from './api.js';
 import { endOf, equal, fromBase64, NO_END, show, visible } from './bytes.js';
-import { h, replace, table } from './dom.js';
+import { h, problem, replace, table } from './dom.js';
 
 /** @typedef {{ read: boolean, write: boolean, key: string, rangeEnd: string }} Grant */
 /** @typedef {{ users: { name: string, roles: string[], hasPassword: boolean }[], roles: { name: string, permissions: Grant[] }[] }} Users */
+
+/** Milliseconds between two polls. */
+const PAUSE = 5000;
 
 /**
  * @param {HTMLElement} view
@@ -13,8 +16,26 @@ import { h, replace, table } from './dom.js';
  * @param {{ session: import('./main.js').Session }} context
  */
 export async function users(view, signal, { session }) {
-  /** @type {Users} */
-  const { users, roles } = await get('/api/users', signal);
+  let drawn = '';
+  const load = async () => {
+    const answer = await get('/api/users', signal);
+    JSON.stringify(answer) === drawn || draw(view, answer, session);
+    drawn = JSON.stringify(answer);
+  };
+  await load();
+  const fail = /** @param {unknown} error */ (error) => {
+    drawn = '';
+    signal.aborted || replace(view, problem(error));
+  };
+  repeat(PAUSE, signal, () => load().catch(fail));
+}
+
+/**
+ * @param {HTMLElement} view
+ * @param {Users} answer
+ * @param {import('./main.js').Session} session
+ */
+function draw(view, { users, roles }, session) {
   const userRows = users.map((user) => [
     h('b', {}, visible(user.name)),
     user.roles.map(visible).join(', ') || 'none',

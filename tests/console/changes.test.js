@@ -1,0 +1,195 @@
+// Changes that meet other clients' changes, an ended login or a cluster that does not answer.
+
+import assert from 'node:assert/strict';
+import { after, before, test } from 'node:test';
+import { logIn, look, visit } from './page.js';
+import { Server } from './server.js';
+
+/** @typedef {import('./page.js').Page} Page */
+
+/** @type {Server} */
+let server;
+
+const root = /** @param {string} command */ (command) => server.ctl('--user=root:r', ...command.split(' '));
+const stored = /** @param {string} key */ (key) => root(`get ${key} --print-value-only`).trim();
+const grant = () => root('lease grant 3600').split(' ')[1];
+const button = /** @param {Page} page @param {string} name */ (page, name) => page.getByRole('button', { name });
+const focused = /** @param {Page} page @param {string} text */ (page, text) =>
+  page.waitForFunction((text) => document.activeElement?.textContent === text, text);
+
+before(async () => {
+  server = await Server.start(['--bcrypt-cost=4']);
+  for (const command of [
+    'user add root:r',
+    'role add shop',
+    'user add ann:a',
+    'user grant-role ann shop',
+    'auth enable',
+  ]) {
+    server.ctl(...command.split(' '));
+  }
+});
+
+after(() => server?.stop());
+
+/**
+ * @param {string} view
+ * @param {string} user whose password is the first letter of the name
+ */
+async function open(view, user = 'root') {
+  const visited = await visit(server, view);
+  visited.page.setDefaultTimeout(30_000);
+  await logIn(visited.page, user, user[0]);
+  await button(visited.page, 'Log out').waitFor();
+  return visited;
+}
+
+/** @param {Page} page @param {string} action */
+const answer = (page, action) => page.getByRole('dialog').getByRole('button', { name: action }).click();
+
+test('Put back and Delete refuse a change that was made while their dialog was open', async () => {
+  root('put price 1');
+  root('put price 2');
+  const { page, done } = await open('#/key/price');
+  await button(page, 'View').last().click();
+  for (const action of ['Put back', 'Delete']) {
+    const theirs = `before-${action[0]}`;
+    await button(page, action).click();
+    await page.getByRole('dialog').waitFor();
+    root(`put price ${theirs}`);
+    await page.locator('pre').getByText(theirs).waitFor();
+    const sent = page.waitForResponse('**/v3/kv/txn');
+    await answer(page, action);
+    await sent;
+    assert.equal(stored('price'), theirs);
+    await page.getByText('It was changed meanwhile').waitFor();
+  }
+  await button(page, 'Put back').click();
+  await answer(page, 'Put back');
+  await focused(page, 'price');
+  assert.equal(stored('price'), '1');
+  await done();
+});
+
+test('Revoke refuses a lease that has got a key while the dialog was open', async () => {
+  const lease = grant();
+  const { page, done } = await open(`#/leases/${lease}`);
+  await button(page, 'Revoke').click();
+  await page.getByText('It has no keys.').waitFor();
+  root(`put late x --lease=${lease}`);
+  await answer(page, 'Revoke');
+  await page.getByText('got new keys meanwhile').waitFor();
+  assert.equal(stored('late'), 'x');
+
+  await page.getByRole('link', { name: 'late' }).waitFor();
+  await button(page, 'Revoke').click();
+  await page.getByRole('dialog').getByText('late').waitFor();
+  await answer(page, 'Revoke');
+  await page.getByText('This lease has ended.').waitFor();
+  assert.equal(stored('late'), '');
+  await done();
+});
+
+test('after a conflict, the form shows the other change, and saves only over that version', async () => {
+  const lease = grant();
+  root(`put note old --lease=${lease}`);
+  const { page, done } = await open('#/key/note');
+  await button(page, 'Edit').click();
+  await page.locator('textarea').fill('mine');
+  for (const theirs of ['second', 'third']) {
+    root(`put note ${theirs} --ignore-lease`);
+    await button(page, 'Save').click();
+    await page.getByRole('insertion').getByText(theirs).waitFor();
+    assert.equal(stored('note'), theirs);
+  }
+  await look(page, 'conflict');
+  root('del note');
+  await button(page, 'Save anyway').click();
+  await page.getByText('It was deleted meanwhile').waitFor();
+  await button(page, 'Save anyway').click();
+  await focused(page, 'Edit');
+  assert.equal(stored('note'), 'mine');
+  assert.match(root(`lease timetolive --keys ${lease}`), /note/);
+  await done();
+});
+
+test('an unsaved edit is discarded only after a question', async () => {
+  root('put draft old');
+  const { page, done } = await open('#/key/draft');
+  await button(page, 'Edit').click();
+  await page.locator('textarea').fill('mine');
+  for (const leave of [
+    () => button(page, 'Cancel').click(),
+    () => button(page, 'Log out').click(),
+    () => page.getByRole('link', { name: 'Leases' }).click(),
+    () => page.evaluate(() => void setTimeout(() => location.reload())),
+  ]) {
+    await Promise.all([page.waitForEvent('dialog').then((dialog) => dialog.dismiss()), leave()]);
+    await page.waitForFunction(() => location.hash === '#/key/draft');
+    assert.equal(await page.locator('textarea').inputValue(), 'mine');
+  }
+  await done();
+});
+
+test('a name with backslashes is stored as it is typed and shown', async () => {
+  const { page, done } = await open('#/new/');
+  await page.getByLabel('Key', { exact: true }).fill('C:\\new\\table');
+  await page.locator('textarea').fill('x');
+  await button(page, 'Save').click();
+  await page.getByRole('heading', { name: 'C:\\new\\table' }).waitFor();
+  assert.equal(stored('C:\\new\\table'), 'x');
+  await done();
+});
+
+test('a save without an answer says that it may have been made, and can be repeated', async () => {
+  root('put slow old');
+  const { page, done } = await open('#/key/slow');
+  await button(page, 'Edit').click();
+  await page.locator('textarea').fill('mine');
+  const timeOut = async (/** @type {import('playwright-core').Route} */ route) => {
+    await page.getByText('Saving…').waitFor();
+    await route.fetch();
+    await route.fulfill({ status: 504, json: { code: 4, message: 'context deadline exceeded' } });
+  };
+  await page.route('**/v3/kv/txn', timeOut, { times: 1 });
+  await button(page, 'Save').click();
+  await page.getByText('It may have been made').waitFor();
+  await button(page, 'Save').click();
+  await focused(page, 'Edit');
+  assert.equal(JSON.parse(root('get slow -w json')).kvs[0].version, 2);
+  await done();
+});
+
+test('a revoked permission is named in plain words', async () => {
+  root('role grant-permission shop read shop/ --prefix');
+  root('put shop/a 1');
+  const { page, done } = await open('#/users', 'ann');
+  const watching = page.waitForResponse('**/v3/watch');
+  await page.goto(`${server.console}/#/key/shop/a`);
+  await watching;
+  root('role revoke-permission shop shop/ --prefix');
+  root('put shop/a 2');
+  await page.getByText('This page no longer follows the key. Your roles do not allow this').waitFor();
+  await done();
+});
+
+test('a dialog ends with its view or its login, and the next user starts at the overview', async () => {
+  root('put kept 1');
+  const { page, done } = await open('#/leases');
+  await page.goto(`${server.console}/#/key/kept`);
+  await button(page, 'Delete').click();
+  await page.getByRole('dialog').waitFor();
+  await page.goBack();
+  await page.getByRole('dialog').waitFor({ state: 'detached' });
+  await page.goForward();
+  await button(page, 'Delete').click();
+  await page.getByRole('dialog').waitFor();
+  await page.evaluate(() => sessionStorage.setItem('token', 'ended.1'));
+  await page.getByText('Your login has ended').waitFor();
+  await page.getByRole('dialog').waitFor({ state: 'detached' });
+  await look(page, 'login-ended');
+  await logIn(page, 'ann', 'a');
+  await page.getByRole('table', { name: 'Members' }).waitFor();
+  assert.equal(stored('kept'), '1');
+  await done();
+});
