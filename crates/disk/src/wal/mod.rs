@@ -242,6 +242,7 @@ impl Wal {
                 let state = HardState::of(state.term(), state.vote(), wal.noted);
                 record::put_state(&mut wal.buf, &mut wal.crc, &state);
             }
+            wal.zero_fill.add_entries(batch.entries.len());
             for entry in &batch.entries {
                 record::put_entry(&mut wal.buf, &mut wal.crc, entry);
                 wal.last_index = entry.index();

@@ -159,7 +159,7 @@ pub(super) fn open(
         noted: 0,
         held: VecDeque::from(held),
         offset: end.offset,
-        zero_fill: super::ZeroFill { filled_to, backoff: 0 },
+        zero_fill: super::ZeroFill::new(filled_to),
         first_piece: None,
         crc: end.crc,
         buf: Vec::new(),

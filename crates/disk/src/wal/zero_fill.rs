@@ -21,13 +21,25 @@ pub(super) struct ZeroFill {
     /// The offset up to which zeros were written. The records may have passed it.
     pub filled_to: u64,
     /// The number of upcoming writes that are not padded.
-    pub backoff: u8,
+    backoff: u8,
+    /// The number of entries in the next write.
+    entries: usize,
 }
 
 impl ZeroFill {
+    /// Creates the state of a segment that has zeros up to the offset `filled_to`.
+    pub fn new(filled_to: u64) -> Self {
+        Self { filled_to, ..Self::default() }
+    }
+
+    /// Records that the next write has `count` more entries.
+    pub fn add_entries(&mut self, count: usize) {
+        self.entries += count;
+    }
+
     /// Records a write that is too large to be padded.
     pub fn after_large_write(&mut self) {
-        self.backoff = BACKOFF_WRITES;
+        self.backoff = self.backoff.max(BACKOFF_WRITES);
     }
 
     /// Records a write of `len` bytes that ends at offset `end`. Returns the offset up to which zeros must follow it.
@@ -39,7 +51,13 @@ impl ZeroFill {
         fill: u64,
         segment_bytes: u64,
     ) -> Option<u64> {
+        let is_batch = std::mem::take(&mut self.entries) > 1;
         if len > SMALL_WRITE_MAX_BYTES {
+            // With many writers, long runs of small writes occur by chance between the large
+            // batches. So the backoffs of batches add up, but those of a lone writer do not.
+            if is_batch {
+                self.backoff = self.backoff.saturating_add(BACKOFF_WRITES);
+            }
             self.after_large_write();
             return None;
         }
@@ -54,5 +72,31 @@ impl ZeroFill {
         // records still fit.
         self.filled_to = end.next_multiple_of(fill).min(segment_bytes);
         (self.filled_to > end).then_some(self.filled_to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many small writes are not padded after `count` large writes of `entries` entries each.
+    fn backoff_after(count: usize, entries: usize) -> usize {
+        let mut fill = ZeroFill::default();
+        let mut is_padded = |entries, len| {
+            fill.add_entries(entries);
+            fill.after_write(len, 1, FILL_BYTES, u64::MAX).is_some()
+        };
+        assert!((0..count).all(|_| !is_padded(entries, SMALL_WRITE_MAX_BYTES + 1)));
+        (0..1000).take_while(|_| !is_padded(1, 300)).count()
+    }
+
+    #[test]
+    fn the_backoffs_of_large_batches_add_up_to_a_limit() {
+        assert_eq!([0, 1, 3, 1000].map(|count| backoff_after(count, 60)), [0, 8, 24, 255]);
+    }
+
+    #[test]
+    fn the_backoffs_of_single_large_entries_do_not_add_up() {
+        assert_eq!([1, 1000].map(|count| backoff_after(count, 1)), [8, 8]);
     }
 }
