@@ -122,7 +122,12 @@ impl Client {
         limits: CallLimits,
         is_final: fn(StatusCode) -> bool,
     ) -> Result<Response<Bytes>, CallError> {
-        let called = timeout(limits.time, self.try_urls(urls, &request, limits, is_final));
+        if let [url] = urls {
+            return self.send(&parse(url)?, request.map(Content::Whole), limits).await;
+        }
+        // Boxed, so that the calls to a server with one URL do not carry this large future.
+        let called =
+            timeout(limits.time, Box::pin(self.try_urls(urls, &request, limits, is_final)));
         called.await.unwrap_or_else(|_| Err(CallError::Timeout(urls.join(","))))
     }
 
@@ -159,10 +164,7 @@ impl Client {
         is_final: fn(StatusCode) -> bool,
     ) -> Result<Response<Bytes>, CallError> {
         let mut untried: Vec<&str> = urls.iter().map(String::as_str).collect();
-        if urls.len() > 1 {
-            let working = lock(&self.working_urls);
-            untried.sort_by_key(|url| !working.contains(*url));
-        }
+        untried.sort_by_cached_key(|url| !lock(&self.working_urls).contains(*url));
         let is_exclusive = request.extensions().get::<Exclusive>().is_some();
         let mut sent = FuturesUnordered::new();
         let mut failure: Option<Result<_, _>> = None;
@@ -180,7 +182,7 @@ impl Client {
                 biased;
                 Some((url, answer)) = sent.next() => {
                     let status = Result::as_ref(&answer).ok().map(Response::status);
-                    if status.is_some_and(|status| status.is_success()) && urls.len() > 1 {
+                    if status.is_some_and(|status| status.is_success()) {
                         self.set_working(url, urls);
                     }
                     if status.is_some_and(is_final) {
