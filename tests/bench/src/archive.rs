@@ -96,7 +96,8 @@ fn puts(
                 ("AWS_SECRET_ACCESS_KEY", "secret".into()),
             ]);
         }
-        server.restart_with(variables)?;
+        // After a restart on its data, the member would keep its log in memory for replicas.
+        server.replace_with(variables)?;
     }
     let requests = with_random_values(requests::puts(100_000, 256, 1));
     match rate {

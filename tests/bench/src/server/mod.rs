@@ -392,6 +392,13 @@ impl Server {
         self.wait_serving()
     }
 
+    /// Like [`Self::restart_with`], but on an empty data directory.
+    pub fn replace_with(&mut self, variables: Vec<(&str, String)>) -> anyhow::Result<()> {
+        self.members[0].end();
+        fs::remove_dir_all(self.members[0].dir.join("data"))?;
+        self.restart_with(variables)
+    }
+
     /// Returns the cluster's members.
     pub fn members(&self) -> &[Member] {
         &self.members
