@@ -1,4 +1,4 @@
-//! The output of `top`: request rates by key prefix, user and client.
+//! The output of `top`: request rates by key prefix, user and client, and what each client holds.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -36,28 +36,107 @@ impl By {
     }
 }
 
-/// The counter by which rows are sorted, in descending order (`--sort`).
-#[derive(Clone, Copy, Debug)]
-pub struct Sort(fn(&Load) -> u64);
+/// A column of the tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Column {
+    /// All requests.
+    Requests,
+    /// Reads of keys.
+    Reads,
+    /// Writes and transactions.
+    Writes,
+    /// Requests about leases.
+    Leases,
+    /// Watchers that were started.
+    Watches,
+    /// Events that were sent.
+    Events,
+    /// Bytes of requests.
+    Received,
+    /// Bytes of responses and events.
+    Sent,
+    /// The time spent on requests.
+    Time,
+    /// Connections that are open now.
+    Connections,
+    /// Watchers that exist now.
+    Watchers,
+}
 
-impl Sort {
-    /// The valid values of `--sort`.
-    pub const NAMES: &[&str] =
-        &["requests", "reads", "writes", "leases", "watches", "events", "received", "sent"];
+impl Column {
+    /// The valid values of `--sort`. A heading is the name in upper case.
+    pub const NAMES: &[&str] = &[
+        "requests",
+        "reads",
+        "writes",
+        "leases",
+        "watches",
+        "events",
+        "received",
+        "sent",
+        "time",
+        "connections",
+        "watchers",
+    ];
+
+    /// The columns in the order of [`Self::NAMES`].
+    const ALL: [Self; 11] = [
+        Self::Requests,
+        Self::Reads,
+        Self::Writes,
+        Self::Leases,
+        Self::Watches,
+        Self::Events,
+        Self::Received,
+        Self::Sent,
+        Self::Time,
+        Self::Connections,
+        Self::Watchers,
+    ];
 
     /// Parses a value of `--sort`.
     pub fn named(name: &str) -> Option<Self> {
-        let all: [fn(&Load) -> u64; 8] = [
-            requests,
-            |load| load.reads,
-            |load| load.writes,
-            |load| load.leases,
-            |load| load.watches,
-            |load| load.events,
-            |load| load.received_bytes,
-            |load| load.sent_bytes,
-        ];
-        Self::NAMES.iter().zip(all).find(|(known, _)| **known == name).map(|(_, sort)| Self(sort))
+        Self::NAMES.iter().position(|known| *known == name).map(|at| Self::ALL[at])
+    }
+
+    /// Whether the column shows what a client holds now. Prefixes have no such columns.
+    pub fn is_held(self) -> bool {
+        matches!(self, Self::Connections | Self::Watchers)
+    }
+
+    fn of(self, load: &Load) -> u64 {
+        match self {
+            Self::Requests => requests(load),
+            Self::Reads => load.reads,
+            Self::Writes => load.writes,
+            Self::Leases => load.leases,
+            Self::Watches => load.watches,
+            Self::Events => load.events,
+            Self::Received => load.received_bytes,
+            Self::Sent => load.sent_bytes,
+            Self::Time => load.time_us,
+            Self::Connections => load.connections,
+            Self::Watchers => load.watchers,
+        }
+    }
+
+    /// Formats this column's number of `load`, which is a part of `answer`.
+    fn cell(self, load: &Load, answer: &TopResponse) -> String {
+        let count = self.of(load);
+        let per_second = count as f64 * 1e3 / answer.counted_ms.max(1) as f64;
+        let rounded = |rate: f64| format!("{rate:.*}", usize::from(rate > 0.0 && rate < 9.95));
+        let text = match self {
+            Self::Received | Self::Sent => size(per_second as u64),
+            Self::Time => format!("{} ms", rounded(per_second / 1e3)),
+            Self::Connections | Self::Watchers => count.to_string(),
+            _ => rounded(per_second),
+        };
+        let is_complete = answer.has_costs || !(self == Self::Time || self.is_held());
+        match count {
+            _ if is_complete => text,
+            0 => "?".to_owned(),
+            _ => format!("{text}+"),
+        }
     }
 }
 
@@ -69,8 +148,8 @@ fn requests(load: &Load) -> u64 {
 pub struct View {
     /// How requests are grouped.
     pub by: By,
-    /// The sort order of the rows.
-    pub sort: Sort,
+    /// The column by which the rows are sorted, in descending order.
+    pub sort: Column,
     /// The names of the members whose requests are shown.
     pub members: Vec<String>,
     /// Only prefixes, users and addresses that contain this text are shown.
@@ -79,24 +158,29 @@ pub struct View {
     pub limit: usize,
 }
 
-const HEADINGS: [&str; 8] =
-    ["REQUESTS", "READS", "WRITES", "LEASES", "EVENTS", "RECEIVED", "SENT", ""];
+/// The heading of the prefixes' names.
+const PREFIX: &str = "PREFIX";
+/// The width from which a terminal has room for all columns of the users and clients, and for their names.
+const WIDE: usize = 110;
+/// Explains the cells of a response without `has_costs`.
+const INCOMPLETE: &str = "? and +: a member is too old to report time, connections and watchers";
 
 impl View {
     /// Returns the tables that `by` selects, with their rows filtered, sorted and limited.
     fn lists(&self, answer: &TopResponse) -> Vec<(&'static str, Vec<NamedLoad>)> {
         let all = [
-            (By::Prefix, "PREFIX", &answer.prefixes),
+            (By::Prefix, PREFIX, &answer.prefixes),
             (By::User, "USER", &answer.users),
             (By::Address, "CLIENT", &answer.addresses),
         ];
         let chosen = all.into_iter().filter(|(by, _, _)| self.by == By::All || self.by == *by);
+        let chosen = chosen.filter(|(by, _, _)| *by != By::Prefix || !self.sort.is_held());
         let list = |list: &[NamedLoad]| {
             let has = |one: &&NamedLoad| name(one).contains(&self.filter);
             let mut list: Vec<NamedLoad> = list.iter().filter(has).cloned().collect();
             list.sort_by_cached_key(|one| {
                 let load = one.load.unwrap_or_default();
-                (Reverse(self.sort.0(&load)), Reverse(requests(&load)), name(one))
+                (Reverse(self.sort.of(&load)), Reverse(requests(&load)), name(one))
             });
             list.truncate(self.limit);
             list
@@ -114,38 +198,72 @@ impl View {
 
     /// Renders the tables of request rates, one below the other.
     pub fn text(&self, answer: &TopResponse) -> String {
-        self.text_of(answer, self.shown(answer))
+        self.text_of(answer, self.shown(answer), usize::MAX)
     }
 
     /// Like [`Self::text`], but fits the output into `lines` lines by giving all tables the same
-    /// row limit. The limit is at least one row.
-    pub fn text_within(&self, answer: &TopResponse, lines: usize) -> String {
+    /// row limit. The limit is at least one row. If `width` is small, some columns are left out.
+    pub fn text_within(&self, answer: &TopResponse, lines: usize, width: usize) -> String {
         let mut lists = self.shown(answer);
         // Each table takes 3 lines besides its rows: a blank line, the headings and the total. The
-        // title takes 1 more.
+        // title takes 1 more, and so does its note.
+        let title = if answer.has_costs { 1 } else { 2 };
         let taken =
-            |rows: usize| 1 + lists.iter().map(|(_, l)| 3 + l.len().min(rows)).sum::<usize>();
+            |rows: usize| title + lists.iter().map(|(_, l)| 3 + l.len().min(rows)).sum::<usize>();
         let longest = lists.iter().map(|(_, list)| list.len()).max().unwrap_or(0);
         let rows = (1..=longest).rev().find(|rows| taken(*rows) <= lines).unwrap_or(1);
         lists.iter_mut().for_each(|(_, list)| list.truncate(rows));
-        self.text_of(answer, lists)
+        self.text_of(answer, lists, width)
     }
 
-    fn text_of(&self, answer: &TopResponse, lists: Vec<(&str, Vec<NamedLoad>)>) -> String {
+    fn text_of(
+        &self,
+        answer: &TopResponse,
+        lists: Vec<(&str, Vec<NamedLoad>)>,
+        width: usize,
+    ) -> String {
         let mut out = String::new();
         let seconds = answer.counted_ms as f64 / 1e3;
         let members = visible(self.members.join(", ").as_bytes());
         let on = if members.is_empty() { "" } else { " on " };
         let _ = writeln!(out, "Requests per second over {seconds:.1} s{on}{members}");
-        let total = row(answer.total, "(total)".to_owned(), answer.counted_ms);
-        for (heading, list) in lists {
-            let rows = list.iter().map(|one| row(one.load, name(one), answer.counted_ms));
-            let rows: Vec<Vec<String>> = rows.chain([total.clone()]).collect();
-            let mut headings = HEADINGS;
-            headings[HEADINGS.len() - 1] = heading;
+        if !answer.has_costs {
+            let _ = writeln!(out, "{INCOMPLETE}");
+        }
+        for (heading, mut list) in lists {
+            list.push(NamedLoad { name: "(total)".into(), load: answer.total, ..<_>::default() });
+            let (headings, rows) = self.cells(answer, heading, &list, width);
+            let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
             let _ = write!(out, "\n{}", columns(&headings, &rows));
         }
         out
+    }
+
+    /// Returns the headings and the rows of one table. `heading` is that of the names, which come last.
+    fn cells(
+        &self,
+        answer: &TopResponse,
+        heading: &str,
+        list: &[NamedLoad],
+        width: usize,
+    ) -> (Vec<String>, Vec<Vec<String>>) {
+        let is_shown = |column: &Column| match column {
+            _ if *column == self.sort => true,
+            Column::Watches => false,
+            Column::Connections | Column::Watchers => heading != PREFIX,
+            Column::Reads | Column::Writes | Column::Leases | Column::Received => {
+                heading == PREFIX || width >= WIDE
+            }
+            Column::Requests | Column::Events | Column::Sent | Column::Time => true,
+        };
+        let shown = || Column::ALL.iter().zip(Column::NAMES).filter(|(column, _)| is_shown(column));
+        let row = |one: &NamedLoad| {
+            let load = one.load.unwrap_or_default();
+            let cells = shown().map(|(column, _)| column.cell(&load, answer));
+            cells.chain([short(&name(one))]).collect()
+        };
+        let headings = shown().map(|(_, name)| name.to_uppercase()).chain([heading.to_owned()]);
+        (headings.collect(), list.iter().map(row).collect())
     }
 }
 
@@ -158,37 +276,26 @@ fn name(one: &NamedLoad) -> String {
     }
 }
 
-fn row(load: Option<Load>, name: String, ms: u64) -> Vec<String> {
-    let load = load.unwrap_or_default();
-    let each = |count: u64| count as f64 * 1e3 / ms.max(1) as f64;
-    let rate = |count: u64| match each(count) {
-        rate if rate == 0.0 || rate >= 9.95 => format!("{rate:.0}"),
-        rate => format!("{rate:.1}"),
-    };
-    let name = short(&name);
-    let counts = [requests(&load), load.reads, load.writes, load.leases, load.events];
-    let bytes = [load.received_bytes, load.sent_bytes].map(|count| size(each(count) as u64));
-    counts.into_iter().map(rate).chain(bytes).chain([name]).collect()
-}
-
 impl Display {
     /// Prints the requests of one interval.
     pub fn top(&self, answer: &TopResponse, view: &View) -> Result<(), Failure> {
+        if !answer.has_costs && self.format != Format::Simple {
+            eprintln!("{INCOMPLETE}");
+        }
         if self.format == Format::Table {
             for (heading, list) in view.lists(answer) {
-                let rows = list.iter().map(|one| row(one.load, name(one), answer.counted_ms));
-                let rows: Vec<Vec<String>> = rows.collect();
-                let mut headings = HEADINGS;
-                headings[HEADINGS.len() - 1] = heading;
+                let (headings, rows) = view.cells(answer, heading, &list, usize::MAX);
+                let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
                 print(table(&headings, &rows).as_bytes())?;
             }
             return Ok(());
         }
         let mut chosen = TopResponse { counted_ms: answer.counted_ms, ..TopResponse::default() };
         (chosen.header, chosen.total) = (answer.header, answer.total);
+        chosen.has_costs = answer.has_costs;
         for (heading, list) in view.lists(answer) {
             *match heading {
-                "PREFIX" => &mut chosen.prefixes,
+                PREFIX => &mut chosen.prefixes,
                 "USER" => &mut chosen.users,
                 _ => &mut chosen.addresses,
             } = list;
@@ -208,10 +315,10 @@ impl Display {
             for one in list {
                 let load = one.load.unwrap_or_default();
                 let named = if one.name.is_empty() { quote(&one.prefix) } else { quote(&one.name) };
-                let _ = write!(
+                let _ = writeln!(
                     out,
                     "\"{kind}\" : {named}\n\"Reads\" : {}\n\"Writes\" : {}\n\"Leases\" : {}\n\"Watches\" : {}\n\
-                     \"Others\" : {}\n\"Events\" : {}\n\"ReceivedBytes\" : {}\n\"SentBytes\" : {}\n\n",
+                     \"Others\" : {}\n\"Events\" : {}\n\"ReceivedBytes\" : {}\n\"SentBytes\" : {}",
                     load.reads,
                     load.writes,
                     load.leases,
@@ -221,6 +328,14 @@ impl Display {
                     load.received_bytes,
                     load.sent_bytes,
                 );
+                if answer.has_costs {
+                    let _ = writeln!(out, "\"TimeUs\" : {}", load.time_us);
+                }
+                if answer.has_costs && *kind != "Prefix" {
+                    let _ = writeln!(out, "\"Connections\" : {}", load.connections);
+                    let _ = writeln!(out, "\"Watchers\" : {}", load.watchers);
+                }
+                out.push(b'\n');
             }
         }
     }
@@ -239,13 +354,14 @@ mod tests {
         };
         let answer = TopResponse {
             counted_ms: 2000,
+            has_costs: true,
             total: Some(Load { reads: 31, sent_bytes: 4300, ..Load::default() }),
             prefixes: vec![one("/a/", 1, 4000), one("/b/", 30, 300), one("/c/", 29, 0)],
             ..TopResponse::default()
         };
         let view = |sort, filter: &str| View {
             by: By::All,
-            sort: Sort::named(sort).expect("a number"),
+            sort: Column::named(sort).expect("a number"),
             members: vec!["m1".into(), "m2".into()],
             filter: filter.to_owned(),
             limit: 2,
@@ -259,12 +375,48 @@ mod tests {
         assert!(text.starts_with("Requests per second over 2.0 s on m1, m2\n"), "{text}");
         let row = text.lines().find(|line| line.ends_with("/a/")).expect("it is there");
         let cells: Vec<&str> = row.split_whitespace().collect();
-        assert_eq!(cells, ["0.5", "0.5", "0", "0", "0", "0", "B", "2.0", "kB", "/a/"]);
-        let long = super::row(None, "L".repeat(5000), 1).pop().expect("a name");
+        assert_eq!(cells, ["0.5", "0.5", "0", "0", "0", "0", "B", "2.0", "kB", "0", "ms", "/a/"]);
+        let long = [NamedLoad { name: "L".repeat(5000), ..NamedLoad::default() }];
+        let long = view("sent", "").cells(&answer, "USER", &long, 0).1[0].pop().expect("a name");
         assert!(long.starts_with("LL") && long.len() < 200, "{long}");
         // The output has a table of prefixes and an empty table of clients.
-        let lines = |lines| view("sent", "").text_within(&answer, lines).lines().count();
+        let lines = |lines| view("sent", "").text_within(&answer, lines, 80).lines().count();
         assert_eq!([100, 9, 8, 7].map(lines), [9, 9, 8, 8]);
+    }
+
+    /// A response with one client, and the view of its table.
+    fn of_client(load: Load, has_costs: bool, sort: &str) -> (TopResponse, View) {
+        let client = NamedLoad { name: "10.0.0.1".into(), load: Some(load), ..<_>::default() };
+        let addresses = vec![client];
+        let answer = TopResponse { counted_ms: 2000, has_costs, addresses, ..<_>::default() };
+        let sort = Column::named(sort).expect("a column");
+        (answer, View { by: By::All, sort, members: Vec::new(), filter: String::new(), limit: 10 })
+    }
+
+    #[test]
+    fn every_table_shows_the_column_by_which_it_is_sorted() {
+        for sort in Column::NAMES {
+            let (answer, view) = of_client(Load::default(), true, sort);
+            for text in [view.text(&answer), view.text_within(&answer, 24, 80)] {
+                let mut headings = text.lines().filter(|line| line.contains("REQUESTS"));
+                assert!(headings.all(|line| line.contains(&sort.to_uppercase())), "{text}");
+                assert!(text.contains("CLIENT"), "{text}");
+            }
+            let narrow = view.text_within(&answer, 24, 80);
+            assert!(narrow.lines().all(|line| line.len() <= 80), "{narrow}");
+        }
+    }
+
+    #[test]
+    fn what_a_member_has_not_reported_is_not_shown_as_zero() {
+        let row = |has_costs| {
+            let load = Load { time_us: 1_600_000, watchers: 2000, ..Load::default() };
+            let (answer, view) = of_client(load, has_costs, "watchers");
+            assert_eq!(view.text(&answer).contains(INCOMPLETE), !has_costs);
+            view.cells(&answer, "CLIENT", &answer.addresses, WIDE).1[0][7..].join(", ")
+        };
+        assert_eq!(row(true), "800 ms, 0, 2000, 10.0.0.1");
+        assert_eq!(row(false), "800 ms+, ?, 2000+, 10.0.0.1");
     }
 
     #[test]
@@ -275,7 +427,7 @@ mod tests {
     #[test]
     fn every_name_of_the_flags_has_its_meaning() {
         assert!(By::NAMES.iter().all(|name| By::named(name).is_some()));
-        assert!(Sort::NAMES.iter().all(|name| Sort::named(name).is_some()));
-        assert_eq!((By::named("x"), Sort::named("x").is_none()), (None, true));
+        assert!(Column::NAMES.iter().all(|name| Column::named(name).is_some()));
+        assert_eq!((By::named("x"), Column::named("x").is_none()), (None, true));
     }
 }

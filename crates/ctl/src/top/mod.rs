@@ -14,12 +14,13 @@ use rustix::termios::tcgetwinsize;
 
 use self::members::Members;
 use crate::connect::Parts;
-use crate::display::top::{By, Sort, View};
+use crate::display::top::{By, Column, View};
 use crate::display::{Format, print};
 use crate::endpoint;
 use crate::{bad_args, bad_feature, exit, groups};
 
-const LONG: &str = "Shows requests per second by key prefix, user and client.
+const LONG: &str = "Shows requests per second by key prefix, user and client. TIME is the time spent on these requests
+in each second. CONNECTIONS and WATCHERS are what a user or client holds now.
 In a terminal the tables are redrawn after each interval, until q is pressed. Otherwise, or with --once or an output
 format other than simple, the requests of one interval are printed; json has their number, not their rate.
 
@@ -30,15 +31,15 @@ Only etch has these counts.";
 pub fn command() -> Command {
     Command::new("top [options]", "Shows requests by key prefix, user and client", run)
         .long(LONG)
-        .example("  etchctl top --cluster\n  etchctl top --by=user --sort=sent\n  etchctl top --interval=10s -w json")
+        .example("  etchctl top --cluster\n  etchctl top --by=user --sort=sent\n  etchctl top --sort=watchers\n  etchctl top --interval=10s -w json")
         .group(groups::CLUSTER)
         .own()
         .flags(vec![
             endpoint::cluster_flag(),
             Flag::text("by", "all", "Lists that are shown; prefix, user, address, or all")
                 .values(By::NAMES),
-            Flag::text("sort", "requests", "Order; requests, reads, writes, leases, watches, events, received, or sent")
-                .values(Sort::NAMES),
+            Flag::text("sort", "requests", "Order; requests, reads, writes, leases, watches, events, received, sent, time, connections, or watchers")
+                .values(Column::NAMES),
             Flag::text("filter", "", "Show only prefixes, users and addresses that contain this"),
             Flag::uint32("limit", 10, "Maximum number of lines of each kind"),
             Flag::duration("interval", 2_000_000_000, "Time that is measured (if 0, the average since the start is printed once)").with_units(),
@@ -115,10 +116,11 @@ fn failed(why: &[String]) -> Failure {
 
 /// Redraws the screen with the tables and the reasons why endpoints are left out.
 fn draw(view: &View, answer: Option<&TopResponse>, left_out: &[String]) -> Result<(), Failure> {
-    // One line stays free for the cursor.
-    let lines = tcgetwinsize(stdout()).map_or(0, |size| usize::from(size.ws_row)).wrapping_sub(1);
+    let (lines, width) = tcgetwinsize(stdout()).map_or((0, 0), |size| (size.ws_row, size.ws_col));
+    // One line stays free for the cursor, and so does one column. An unknown size of 0 becomes no limit.
+    let [lines, width] = [lines, width].map(|size| usize::from(size).wrapping_sub(1));
     let mut text = answer.map_or_else(String::new, |answer| {
-        view.text_within(answer, lines.saturating_sub(left_out.len()))
+        view.text_within(answer, lines.saturating_sub(left_out.len()), width)
     });
     left_out.iter().for_each(|why| text = format!("{text}{why}\n"));
     let text: Vec<&str> = text.lines().take(lines).collect();
@@ -136,11 +138,16 @@ fn view(matches: &Matches) -> Result<View, Failure> {
         bad_feature(format!("bad value {} of --{name}", matches.text(name)))
             .because(format!("the choices are {}", matches.flag(name).values.join(", ")))
     };
-    Ok(View {
+    let view = View {
         by: By::named(matches.text("by")).ok_or_else(|| bad("by"))?,
-        sort: Sort::named(matches.text("sort")).ok_or_else(|| bad("sort"))?,
+        sort: Column::named(matches.text("sort")).ok_or_else(|| bad("sort"))?,
         members: Vec::new(),
         filter: matches.text("filter").to_owned(),
         limit: usize::try_from(matches.unsigned("limit")).unwrap_or(usize::MAX),
-    })
+    };
+    if view.by == By::Prefix && view.sort.is_held() {
+        let sort = matches.text("sort");
+        return Err(bad_args(format!("{sort} are counted by user and by address, not by prefix")));
+    }
+    Ok(view)
 }

@@ -5,11 +5,40 @@ use std::mem::take;
 
 use etch_client::etchpb::{Load, NamedLoad, TopResponse};
 
-/// Returns all counters of a [`Load`], in a fixed order.
-fn numbers(load: &mut Load) -> [&mut u64; 8] {
-    let Load { reads, writes, leases, watches, others, events, received_bytes, sent_bytes, .. } =
-        load;
-    [reads, writes, leases, watches, others, events, received_bytes, sent_bytes]
+/// Returns all numbers of a [`Load`], in a fixed order.
+fn numbers(load: &mut Load) -> [&mut u64; 11] {
+    let Load {
+        reads,
+        writes,
+        leases,
+        watches,
+        others,
+        events,
+        received_bytes,
+        sent_bytes,
+        time_us,
+        connections,
+        watchers,
+    } = load;
+    [
+        reads,
+        writes,
+        leases,
+        watches,
+        others,
+        events,
+        received_bytes,
+        sent_bytes,
+        time_us,
+        connections,
+        watchers,
+    ]
+}
+
+/// Returns what was counted since `before`. Connections and watchers are no counters, and keep their latest values.
+fn since(before: Option<Load>, after: Option<Load>) -> Load {
+    let before = Load { connections: 0, watchers: 0, ..before.unwrap_or_default() };
+    combine(after.unwrap_or_default(), before, u64::saturating_sub)
 }
 
 fn combine(mut load: Load, mut other: Load, how: fn(u64, u64) -> u64) -> Load {
@@ -67,22 +96,16 @@ fn between(before: &TopResponse, after: &TopResponse) -> TopResponse {
             // If an entry's `counted_ms` has decreased, its counters were reset, so subtract
             // nothing.
             let old = before.get(&key(one)).filter(|old| old.counted_ms <= one.counted_ms);
-            let old = old.and_then(|old| old.load).unwrap_or_default();
-            let load = combine(one.load.unwrap_or_default(), old, u64::saturating_sub);
+            let load = since(old.and_then(|old| old.load), one.load);
             let counted_ms = one.counted_ms.min(interval);
             NamedLoad { load: Some(load), counted_ms, ..one.clone() }
         };
         after.iter().map(less).filter(|one| one.load != Some(Load::default())).collect()
     };
-    let total = combine(
-        after.total.unwrap_or_default(),
-        before.total.unwrap_or_default(),
-        u64::saturating_sub,
-    );
     TopResponse {
         header: after.header,
         counted_ms: interval,
-        total: Some(total),
+        total: Some(since(before.total, after.total)),
         prefixes: named(&before.prefixes, &after.prefixes),
         users: named(&before.users, &after.users),
         addresses: named(&before.addresses, &after.addresses),
@@ -99,10 +122,11 @@ pub fn sum<'a>(answers: impl ExactSizeIterator<Item = &'a TopResponse>) -> Optio
     if answers.len() == 0 {
         return None;
     }
-    let mut sum = TopResponse::default();
+    let mut sum = TopResponse { has_costs: true, ..TopResponse::default() };
     let mut kinds = [BTreeMap::new(), BTreeMap::new(), BTreeMap::new()];
     for answer in answers {
         sum.header = sum.header.or(answer.header);
+        sum.has_costs &= answer.has_costs;
         sum.counted_ms = sum.counted_ms.max(answer.counted_ms);
         let total = sum.total.unwrap_or_default();
         sum.total = Some(combine(total, answer.total.unwrap_or_default(), u64::saturating_add));
@@ -152,6 +176,20 @@ mod tests {
             Some(answer(3000, &[("a", 14), ("b", 14), ("c", 1)]))
         );
         assert_eq!(sum([].into_iter()), None);
+    }
+
+    #[test]
+    fn what_a_client_holds_is_not_subtracted() {
+        let of = |counted_ms, time_us| {
+            let mut answer = answer(counted_ms, &[("a", 0)]);
+            let load = Some(Load { time_us, connections: 3, watchers: 2000, ..Load::default() });
+            (answer.total, answer.users[0].load) = (load, load);
+            TopResponse { has_costs: true, ..answer }
+        };
+        assert_eq!(between(&of(1000, 50), &of(3000, 50)), of(2000, 0));
+        assert_eq!(between(&of(1000, 50), &of(3000, 70)), of(2000, 20));
+        let has_costs = |other| sum([other, of(1, 1)].iter()).is_some_and(|sum| sum.has_costs);
+        assert_eq!((has_costs(of(1, 1)), has_costs(answer(1, &[]))), (true, false));
     }
 
     #[test]
