@@ -5,6 +5,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -60,6 +61,9 @@ pub struct Peer {
     /// The client certificate's common name for calls through the JSON gateway. It is used only for
     /// logs and limits, and does not authenticate a user.
     pub noted_name: Option<String>,
+    /// The user of the connection's first call with a valid token, if the handler has recorded it. It is used only to
+    /// count the connections of each user.
+    pub first_user: Arc<OnceLock<Arc<str>>>,
     /// Tells the connection and its calls how far a stop has come.
     pub stop: StopSignal,
 }

@@ -28,6 +28,9 @@ pub fn add_sources(shared: &Arc<Shared>, connections: Vec<Arc<Stats>>) {
             mvcc(metrics, &shared.member);
             limits(metrics, &shared);
             resources(metrics, &shared);
+            let expiring = shared.usage.certificates.expiring((unix_ms() / 1000).cast_signed());
+            let series = expiring.into_iter().map(|(expires, subject)| ([subject], expires));
+            metrics.network.tls_client_expiry.replace(series);
             rest(metrics, &shared.member, &connections);
         }
     });

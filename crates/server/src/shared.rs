@@ -178,7 +178,14 @@ impl Shared {
     /// The figures of the member for its status.
     pub fn vitals(&self) -> Vitals {
         let read_ms = self.monitored().read_ms;
-        self.vitals.read(&self.member, self.role.process(), &self.memory, self.quota(), read_ms)
+        let own = self.vitals.read(
+            &self.member,
+            self.role.process(),
+            &self.memory,
+            self.quota(),
+            read_ms,
+        );
+        Vitals { client_certificates: vitals::expiring(&self.usage.certificates), ..own }
     }
 
     /// The quota to report. A replica enforces none, and shows that of its source.

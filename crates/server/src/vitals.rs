@@ -10,6 +10,7 @@ use etch_member::metrics::Op;
 
 use crate::memory::Memory;
 use crate::process::state::Process;
+use crate::usage::certificates::ClientCertificates;
 
 /// How often a member confirms with a linearizable read that it has caught up.
 pub const READ_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,8 +28,18 @@ impl Default for VitalsInputs {
     }
 }
 
+/// The certificates of clients that are near their end.
+pub fn expiring(certificates: &ClientCertificates) -> Vec<Certificate> {
+    let expiring = certificates.expiring((unix_ms() / 1000).cast_signed());
+    let certificate = |(not_after, subject): (i64, String)| Certificate {
+        subject,
+        expires: u64::try_from(not_after).unwrap_or(0) * 1000,
+    };
+    expiring.into_iter().map(certificate).collect()
+}
+
 impl VitalsInputs {
-    /// Collects the member's current vitals. `read_ms` is the time of the last linearizable read.
+    /// Collects the member's current vitals, except for those of its clients. `read_ms` is the time of the last linearizable read.
     pub fn read(
         &self,
         member: &Member,
@@ -58,6 +69,7 @@ impl VitalsInputs {
             memory_limit: Some(memory.limit()).filter(|limit| *limit > 0),
             lost_trust: process.tls.acceptors().find_map(|tls| tls.lost_trust()),
             certificate,
+            client_certificates: Vec::new(),
             archive: self.archive.get().map(|figures| figures(now_ms, read_ms)),
             disk_hangs: member.view.disk_hangs(),
             is_stopping: member.lifecycle.progress().is_ending(),

@@ -77,8 +77,11 @@ impl Applying<'_> {
     /// no key is read to build it.
     pub fn apply(&mut self, index: u64, entry: &InternalEntry, is_awaited: bool) -> Applied {
         self.batch.kept.clear();
+        let before = self.batch.revision();
         let (result, effect) = match self.dispatch(index, entry, is_awaited) {
-            Ok((reply, effect)) => (Ok(reply), effect),
+            Ok((reply, effect)) => {
+                (Ok(Reply { has_changed_keys: self.batch.revision() > before, ..reply }), effect)
+            }
             Err(why) => (Err(why), Effect::None),
         };
         Applied { id: entry.id, result, effect, kind: entry.kind }
@@ -111,7 +114,7 @@ impl Applying<'_> {
     }
 
     pub(crate) fn reply(&self, body: Bytes) -> Reply {
-        Reply { revision: self.batch.revision(), body }
+        Reply::new(self.batch.revision(), body)
     }
 
     /// Checks a request that adds about `cost` bytes to the database. Fails if the NOSPACE alarm is active, unless

@@ -127,6 +127,6 @@ impl SharedState {
 
     /// A reply with only the revision.
     pub fn empty_reply(&self) -> Reply {
-        Reply { revision: self.store.revision(), body: Bytes::new() }
+        Reply::new(self.store.revision(), Bytes::new())
     }
 }

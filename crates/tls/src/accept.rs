@@ -15,6 +15,8 @@ use tokio_rustls::server::TlsStream;
 
 use crate::acceptor::Acceptor;
 use crate::anchors::{Tracked, with_anchor};
+use crate::certificate::Certificate;
+use crate::expiry::ClientCertificate;
 use crate::handshake_limiter::HandshakeLimiter;
 use crate::leaf::Leaf;
 use crate::reasons;
@@ -37,6 +39,8 @@ pub struct Secured<IO> {
     pub io: Tracked<TlsStream<IO>>,
     /// The common name in the client's verified certificate.
     pub common_name: Option<String>,
+    /// The name and the lifetime of the client's verified certificate.
+    pub certificate: Option<ClientCertificate>,
 }
 
 /// A rejected connection, with details for the log.
@@ -131,10 +135,13 @@ impl Acceptor {
             Ok(io) => io,
             Err(error) => return Err(refused.by_io(&error)),
         };
-        let leaf = match io.get_ref().1.peer_certificates().and_then(<[_]>::first) {
-            Some(der) => Some(Leaf::parse(der).map_err(|why| refused.clone().because(why))?),
-            None => None,
-        };
+        let der = io.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let parsed = der.map(|der| {
+            let certificate = Certificate::parse(der)?;
+            Leaf::of(&certificate).map(|leaf| (leaf, ClientCertificate::of(&certificate)))
+        });
+        let (leaf, certificate) =
+            parsed.transpose().map_err(|why| refused.clone().because(why))?.unzip();
         if let (Some(leaf), Some(remote), SanCheck::Demand) = (&leaf, remote, san)
             && let Err(why) = san::check(leaf, remote.ip()).await
         {
@@ -147,6 +154,6 @@ impl Acceptor {
         let revocable = chain.map(|chain| self.chains.add(chain));
         let mut io = Tracked::new(io, &self.connections, anchor, loaded.own.as_ref());
         io.revocable = revocable;
-        Ok(Secured { io, common_name: leaf.map(|leaf| leaf.common_name) })
+        Ok(Secured { io, common_name: leaf.map(|leaf| leaf.common_name), certificate })
     }
 }

@@ -1,4 +1,4 @@
-//! When the certificates of a port expire, for metrics.
+//! When the certificates of a port and of its clients expire, for metrics and warnings.
 
 use rustls::pki_types::CertificateDer;
 
@@ -17,6 +17,27 @@ pub struct Expiry {
     pub serial: String,
     /// The certificate's expiry time, in Unix seconds.
     pub not_after: i64,
+}
+
+/// The name and the lifetime of a client's certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientCertificate {
+    /// The certificate's subject, such as `CN=shop`, or its serial number if the subject is empty.
+    pub subject: String,
+    /// The start of the lifetime, in Unix seconds.
+    pub not_before: i64,
+    /// The end of the lifetime, in Unix seconds.
+    pub not_after: i64,
+}
+
+impl ClientCertificate {
+    pub(crate) fn of(certificate: &Certificate<'_>) -> Self {
+        let id = Anchor::of(certificate);
+        let subject = Some(id.name()).filter(|name| !name.is_empty());
+        let subject = subject.unwrap_or_else(|| format!("serial={}", id.serial()));
+        let (not_before, not_after) = certificate.validity;
+        Self { subject, not_before, not_after }
+    }
 }
 
 /// Returns the expiry time of each certificate, labeled with `usage`.

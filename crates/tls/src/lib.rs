@@ -69,7 +69,7 @@ pub use certificate::common_name;
 pub use ciphers::{check as check_ciphers, check_http2};
 pub use client::{Client, Trust};
 pub use connector::{Connector, PeerClientOptions};
-pub use expiry::Expiry;
+pub use expiry::{ClientCertificate, Expiry};
 pub use fault::{AlertDescription, DialFault};
 pub use files::{Named, read_file};
 pub use handshake::handshake;

@@ -175,6 +175,7 @@ impl<H: Handler> JsonHandler<H> {
             local: self.peer.local,
             noted_name: self.peer.common_name.clone(),
             common_name: None,
+            first_user: Arc::clone(&self.peer.first_user),
             stop: self.peer.stop.clone(),
         };
         let metadata = match metadata(&head.headers) {

@@ -146,6 +146,9 @@ pub struct Vitals {
     pub lost_trust: Option<String>,
     /// The certificate that expires first.
     pub certificate: Option<Certificate>,
+    /// The certificates that clients use and that are near their end.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_certificates: Vec<Certificate>,
     /// The state of the archive. `None` without `--archive-url`.
     pub archive: Option<Archive>,
     /// Whether a write to the disk has outlasted the request timeout. Left out if it is false.

@@ -1,7 +1,7 @@
 //! Health checks of lag, memory, the quota, certificates and the archive, with the thresholds of
 //! `docs/monitoring/alerts.yaml`. Conditions that vary with the load are only warnings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Certificate, Judgment, Level, View};
 use crate::{Mode, enumerate};
@@ -76,8 +76,28 @@ fn certificates(view: &View<'_>, out: &mut Judgment) {
             holders.entry(certificate).or_default().push(view.name(url));
         }
     }
-    for (certificate, names) in holders {
-        expiry(&names, certificate, view.evidence.now_ms, out);
+    for (certificate, names) in &holders {
+        expiry(names, certificate, view.evidence.now_ms, out);
+    }
+    let vitals = view.statuses().filter_map(|(_, status)| status.checks.vitals.as_ref());
+    let of_clients: BTreeSet<_> = vitals.flat_map(|vitals| &vitals.client_certificates).collect();
+    // Tools that run on a member often use that member's certificate.
+    for certificate in of_clients.into_iter().filter(|used| !holders.contains_key(used)) {
+        let when = when(certificate.expires.saturating_sub(view.evidence.now_ms));
+        out.add(Level::Warning, format!("The client certificate {} {when}.", certificate.subject))
+            .advise(
+                "Renew the certificate, and restart the client, whose connections keep the old certificate. After \
+                 the expiry, the client cannot connect again.",
+            );
+    }
+}
+
+/// Says when a certificate expires that has `left_ms` left.
+fn when(left_ms: u64) -> String {
+    match left_ms.div_ceil(DAY_MS) {
+        0 => "has expired".into(),
+        1 => "expires within a day".into(),
+        days => format!("expires within {days} days"),
     }
 }
 
@@ -85,12 +105,11 @@ fn certificates(view: &View<'_>, out: &mut Judgment) {
 /// valid for only a day, so an upcoming expiry is only a warning.
 fn expiry(names: &[String], certificate: &Certificate, now_ms: u64, out: &mut Judgment) {
     let left = certificate.expires.saturating_sub(now_ms);
-    let (level, when) = match left.div_ceil(DAY_MS) {
-        0 => (Level::Problem, "has expired".into()),
-        1 => (Level::Warning, "expires within a day".into()),
-        days @ 2..=21 => (Level::Warning, format!("expires within {days} days")),
-        _ => return,
-    };
+    if left > 21 * DAY_MS {
+        return;
+    }
+    let level = if left == 0 { Level::Problem } else { Level::Warning };
+    let when = when(left);
     let subject = &certificate.subject;
     let finding = match names {
         [name] => out.add(level, format!("the member's certificate {subject} {when}")).about(name),

@@ -94,6 +94,17 @@ fn expect(is_healthy: bool, part: &str, survey: Survey) {
 }
 
 #[test]
+fn the_certificate_of_a_client_is_one_warning_even_after_its_expiry() {
+    for (day, when) in [(103, "expires within 3 days"), (99, "has expired")] {
+        let shop = Certificate { subject: "CN=shop".into(), expires: day * DAY_MS };
+        let (is_healthy, text) =
+            said(&with_all(|status| vitals(status).client_certificates = vec![shop.clone()]));
+        let finding = format!("The client certificate CN=shop {when}.");
+        assert!(is_healthy && text.matches(&finding).count() == 1, "{text}");
+    }
+}
+
+#[test]
 fn authentication_is_judged_by_the_most_advanced_member() {
     // The member a has applied the most entries.
     for (with_auth, warns) in [("a", false), ("c", true)] {

@@ -163,6 +163,7 @@ area! {
         tls_connections: Gauges<3> = Gauges::new(["authority", "endpoint", "serial"]), "etch_tls_connections", "Open connections by the CA of the other side's certificate.";
         tls_untrusted: Gauges<1> = Gauges::new(["endpoint"]), "etch_tls_untrusted_connections", "Open connections whose CA is not in the CA file any more.";
         tls_own_untrusted: Gauges<1> = Gauges::new(["endpoint"]), "etch_tls_own_certificate_untrusted", "1 while a reloaded CA file no longer accepts the server's own certificate.";
+        tls_client_expiry: Gauges<1> = Gauges::new(["subject"]), "etch_tls_client_certificate_expiry_timestamp_seconds", "When a client's certificate that is in use and near its end expires, in seconds since 1970. Only the first 10 subjects have a series.";
         tls_expiry: Gauges<4> = Gauges::new(["endpoint", "serial", "subject", "usage"]), "etch_tls_certificate_expiry_timestamp_seconds", "When a certificate that is in use expires, in seconds since 1970.";
         scrapes: Counters<1> = Counters::new(["code"]), "promhttp_metric_handler_requests_total", "Scrapes served.";
         scrapes_under_way: Gauge = gauge(), "promhttp_metric_handler_requests_in_flight", "Scrapes in progress.";

@@ -54,7 +54,7 @@ impl<T> LeaseStep<T> {
 /// Builds a keep-alive response. `revision` is the revision at which the permission was checked.
 pub fn renewal_reply(revision: i64, id: i64, ttl: i64) -> Reply {
     let response = pb::LeaseKeepAliveResponse { header: None, id, ttl };
-    Reply { revision, body: response.encode_to_vec().into() }
+    Reply::new(revision, response.encode_to_vec().into())
 }
 
 impl Frontend<'_> {
@@ -185,6 +185,6 @@ impl Frontend<'_> {
 
     /// A reply at the current revision.
     fn here(&self, response: &impl prost::Message) -> Reply {
-        Reply { revision: self.store.revision(), body: response.encode_to_vec().into() }
+        Reply::new(self.store.revision(), response.encode_to_vec().into())
     }
 }

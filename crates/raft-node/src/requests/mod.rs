@@ -404,5 +404,5 @@ pub fn hash_kv(
         compact_revision: hashed.compact_revision,
         hash_revision: hashed.hash_revision,
     };
-    Ok(Reply { revision: hashed.current_revision, body: response.encode_to_vec().into() })
+    Ok(Reply::new(hashed.current_revision, response.encode_to_vec().into()))
 }

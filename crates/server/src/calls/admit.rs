@@ -59,7 +59,7 @@ impl NetThreadState {
         }
         let budgets = &self.shared.usage.budgets;
         let cached = &self.budgets;
-        let stored = |keys: &KeyRange| member.store.usage(keys).bytes;
+        let stored = |keys: &KeyRange| member.store.usage(keys);
         let adding = match usage.paid {
             Some(_) => budgets.admit_paid(cached, &request, stored)?,
             None => match budgets.admit(cached, &request, deadline, stored)? {
@@ -83,6 +83,7 @@ impl NetThreadState {
     ) {
         let net = Rc::clone(self);
         tokio::task::spawn_local(async move {
+            let since = Instant::now();
             let waited = tokio::select! {
                 biased;
                 () = call.reply.cancelled() => None,
@@ -91,6 +92,9 @@ impl NetThreadState {
             // The wait says nothing about the member's speed: it must not count for timeouts, latency metrics or the
             // warning about slow requests.
             call.began_ms = net.member.clock.now_ms();
+            if let Some(usage) = &mut call.usage {
+                usage.delayed += since.elapsed();
+            }
             // Check the deadline directly, since the connection's timer may not have fired yet.
             let is_late = info.deadline().is_some_and(|deadline| deadline <= Instant::now());
             let has_ended = is_late || call.reply.lost().is_some();

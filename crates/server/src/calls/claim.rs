@@ -79,7 +79,10 @@ fn identify(net: &NetThreadState, call: &CallInfo) -> Result<Option<AuthInfo>, E
         return Ok(by_certificate(net, call));
     };
     match by_token(net, token) {
-        Some(user) => Ok(Some(user)),
+        Some(user) => {
+            call.peer().first_user.get_or_init(|| Arc::clone(&user.username));
+            Ok(Some(user))
+        }
         None => {
             let fingerprint = fingerprint(token);
             log_warn!(net.member.log, "invalid auth token", "token-fingerprint" => fingerprint);

@@ -4,7 +4,7 @@
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_api::methods::Streaming;
@@ -12,11 +12,13 @@ use etch_api::{Code, KeyRange, Method, Status};
 use etch_raft_node::requests::{Claim, Subject};
 use etch_rpc::CallInfo;
 use etch_rpc::stop::Stage;
+use etch_state::mvcc::Usage;
 
 use super::metadata::Metadata;
 use super::{NetThreadState, claim};
 use crate::traces::CallTrace;
 use crate::usage::budgets::{Admission, Paid, Permit, PermitKind};
+use crate::usage::holders::Holding;
 use crate::usage::{ClientIdentity, EndedRequest, RequestInfo};
 
 /// A streaming call. Its end is recorded on drop, so also when the client has disconnected.
@@ -40,6 +42,10 @@ struct StreamUsage {
     /// The call's rate limit admission after a delay, kept until the response has been charged to
     /// the budgets.
     paid: Option<Paid>,
+    /// How long the call has waited for the rates of its budgets.
+    delayed: Duration,
+    /// The entry for the stream's watchers, from its first watcher on.
+    holding: Option<Holding>,
 }
 
 impl StreamCall {
@@ -55,6 +61,8 @@ impl StreamCall {
                 received: 0,
                 sent: 0,
                 paid: None,
+                delayed: Duration::ZERO,
+                holding: None,
             })
         };
         let trace = net.shared.tracer.as_ref().and_then(|tracer| tracer.begin(method, &info));
@@ -123,6 +131,18 @@ impl StreamCall {
         }
     }
 
+    /// Records how many watchers the stream has.
+    pub fn set_watchers(&self, count: usize) {
+        let Some(usage) = &self.usage else { return };
+        let usage = &mut *usage.borrow_mut();
+        if let Some(holding) = &usage.holding {
+            holding.set_watchers(count);
+        } else if count > 0 {
+            let who = ClientIdentity::new(&usage.claim, self.info.peer());
+            usage.holding = Some(self.net.shared.usage.traffic.holders.add_watchers(who, count));
+        }
+    }
+
     /// Identifies the caller, and records it for usage tracking.
     pub fn claim(&self) -> Claim {
         let claim = claim::of(&self.net, &self.info);
@@ -157,7 +177,7 @@ impl StreamCall {
         let cached = &self.net.budgets;
         let request = self.request_info(claim, subject, received);
         // Streams never write keys, so the stored size does not matter.
-        budgets.admit(cached, &request, None, |_| 0)?;
+        budgets.admit(cached, &request, None, |_| Usage::default())?;
         takes.map_or(Ok(Vec::new()), |what| budgets.permits(cached, what, &request))
     }
 
@@ -177,8 +197,12 @@ impl StreamCall {
         let subject = usage.borrow().subject.clone();
         let request = self.request_info(claim, &subject, received);
         let deadline = self.info.deadline();
-        while let Admission::Later(delay) = budgets.admit(cached, &request, deadline, |_| 0)? {
-            if let Some(paid) = delay.wait(budgets).await? {
+        while let Admission::Later(delay) =
+            budgets.admit(cached, &request, deadline, |_| Usage::default())?
+        {
+            let waited = delay.wait(budgets).await;
+            usage.borrow_mut().delayed = request.at.elapsed();
+            if let Some(paid) = waited? {
                 usage.borrow_mut().paid = Some(paid);
                 break;
             }
@@ -220,6 +244,7 @@ impl StreamCall {
             received,
             sent: result.unwrap_or(0),
             matches: None,
+            changed_at: None,
             took: began.elapsed(),
             at: Instant::now(),
             code: result.map_or_else(|status| status.code, |_| Code::Ok),
@@ -254,6 +279,7 @@ impl Drop for StreamCall {
             received: usage.received,
             sent: usage.sent,
             matches: None,
+            changed_at: None,
             took: usage.began.elapsed(),
             at: Instant::now(),
             code: self.end.code,
@@ -261,7 +287,8 @@ impl Drop for StreamCall {
         };
         // The requests and events of bidirectional streams have already been counted.
         if self.method.streaming() != Streaming::Bidi {
-            tracker.traffic.count(&ended, 1);
+            let took = ended.took.saturating_sub(usage.delayed);
+            tracker.traffic.count(&EndedRequest { took, ..ended }, 1);
         }
         tracker.report(&self.net.budgets, &ended);
     }

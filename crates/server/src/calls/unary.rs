@@ -25,7 +25,7 @@ use super::{NetThreadState, claim, reads, slow};
 use crate::memory::Reservation;
 use crate::traces::CallTrace;
 use crate::usage::budgets::{Permit, PermitKind};
-use crate::usage::traffic::LARGE;
+use crate::usage::traffic::is_large;
 use crate::usage::{CallUsage, ClientIdentity, EndedRequest, RequestInfo};
 
 /// Only calls that took at least this long are checked for cancellation, because the check takes a
@@ -90,6 +90,13 @@ impl Call {
     pub fn is_hung_up_write(&self) -> bool {
         !self.method.is_repeatable()
             && self.reply.asked().is_some_and(|asked| asked.peer.stop.has_hung_up())
+    }
+
+    /// Records for the access log the revision at which the call has changed keys, if it has changed any.
+    pub fn set_changed_at(&mut self, revision: Option<i64>) {
+        if let Some(usage) = &mut self.usage {
+            usage.changed_at = revision;
+        }
     }
 
     /// The reservation of a JSON call, which must outlive the call while the response is converted.
@@ -211,7 +218,10 @@ impl NetThreadState {
         let now = Instant::now();
         let mut counted = None;
         let (payload, matches) = match answer {
-            Ok(CallResponse::Reply(reply)) => (self.encode(call.method, &reply), None),
+            Ok(CallResponse::Reply(reply)) => {
+                call.set_changed_at(reply.has_changed_keys.then_some(reply.revision));
+                (self.encode(call.method, &reply), None)
+            }
             Ok(CallResponse::Whole(message)) => (message.into(), None),
             Ok(CallResponse::Range(payload, matches)) => (payload, Some(matches)),
             Ok(CallResponse::LargeRange(answer, matches)) => {
@@ -293,8 +303,8 @@ impl NetThreadState {
             (Some(usage), Some(asked)) => {
                 self.report(call, &usage.subject, asked, answer, matches, now);
             }
-            (None, Some(asked)) if answer.is_ok_and(|len| len >= LARGE.1) => {
-                self.count_large(call, asked, answer, now);
+            (None, Some(asked)) if answer.is_ok_and(|len| is_large(len, matches)) => {
+                self.count_large(call, asked, answer, matches, now);
             }
             _ => {}
         }
@@ -319,31 +329,37 @@ impl NetThreadState {
             received: asked.message.len(),
             sent,
             matches,
+            changed_at: call.usage.as_ref().and_then(|usage| usage.changed_at),
             took: now.saturating_duration_since(asked.began),
             at: now,
             code: answer.map_or_else(|status| status.code, |_| Code::Ok),
             error: answer.map_or_else(|status| &*status.message, |_| ""),
         };
         let tracker = &self.shared.usage;
-        tracker.traffic.count(&ended, if sent >= LARGE.1 { 1 } else { call.sample_weight });
+        // The wait for a rate limit costs the member nothing.
+        let delayed = call.usage.as_ref().map_or(Duration::ZERO, |usage| usage.delayed);
+        let counted = EndedRequest { took: ended.took.saturating_sub(delayed), ..ended };
+        tracker
+            .traffic
+            .count(&counted, if is_large(sent, matches) { 1 } else { call.sample_weight });
         tracker.report(&self.budgets, &ended);
     }
 
-    /// Counts an unsampled request that has a large response. A few of these make up most of the load, so each is
-    /// counted, with weight 1.
+    /// Counts a large request that was not sampled, with weight 1.
     #[inline(never)]
     fn count_large(
         &self,
         call: &Call,
         asked: &Asked,
         answer: Result<usize, &Status>,
+        matches: Option<i64>,
         now: Instant,
     ) {
         if !self.shared.usage.traffic.is_on() {
             return;
         }
         let subject = Subject::of(call.method, &asked.message);
-        self.report(call, &subject, asked, answer, None, now);
+        self.report(call, &subject, asked, answer, matches, now);
     }
 
     /// Encodes the header, then the body.

@@ -73,6 +73,11 @@ struct Row {
     others: u64,
     events: u64,
     bytes: u64,
+    time_us: u64,
+    /// The connections that are open now.
+    connections: u64,
+    /// The watchers that exist now.
+    watchers: u64,
 }
 
 /// The busiest prefixes, users and clients of this member.
@@ -95,6 +100,9 @@ fn rows(names: Names, text: fn(&[u8]) -> String) -> Vec<Row> {
         others: load.leases + load.watches + load.others,
         events: load.events,
         bytes: load.received + load.sent,
+        time_us: load.time_us,
+        connections: load.connections,
+        watchers: load.watchers,
     };
     names.into_iter().map(row).collect()
 }

@@ -6,13 +6,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etch_member::clock::unix_ms;
 use etch_member::serving::Serving;
 use etch_os::logging::{Logger, Refusal, Refusals};
 use etch_os::tcp;
 use etch_raft_transport::Deadline;
 use etch_rpc::stop::{Stage, StopSignal};
 use etch_rpc::{Limits, Peer, PlainBody, Protocol, serve_connection, sniff};
-use etch_tls::{Acceptor, Bounds, HandshakeLimiter, Refused};
+use etch_tls::{Acceptor, Bounds, ClientCertificate, HandshakeLimiter, Refused};
 use http::Response;
 use http::request::Parts;
 use http_body_util::BodyExt as _;
@@ -138,6 +139,7 @@ pub(super) struct Established {
     pub(super) protocol: Protocol,
     pub(super) peer: Peer,
     pub(super) secured: Option<TlsInfo>,
+    certificate: Option<ClientCertificate>,
 }
 
 impl Established {
@@ -172,7 +174,7 @@ async fn establish(
             why: "tls: the client speaks TLS to a port that does not".to_owned(),
             ..Refused::default()
         }),
-        _ => Ok(Established { io, protocol, peer, secured: None }),
+        _ => Ok(Established { io, protocol, peer, secured: None, certificate: None }),
     }
 }
 
@@ -190,7 +192,8 @@ async fn handshake(
     // The first bytes also show what ALPN negotiated. Go, too, serves clients without ALPN by their first bytes.
     let stream = Stream::Tls(Box::new(secured.io));
     let (protocol, io) = sniff(stream, SNIFF_TIMEOUT).await.map_err(|error| hung_up(&error))?;
-    Ok(Established { io, protocol, peer, secured: Some(TlsInfo { named }) })
+    let certificate = secured.certificate;
+    Ok(Established { io, protocol, peer, secured: Some(TlsInfo { named }), certificate })
 }
 
 fn hung_up(error: &io::Error) -> Refused {
@@ -203,9 +206,16 @@ async fn serve_protocol(
     slot: &Arc<Slot>,
     thread: &Connections,
 ) {
-    let Established { mut io, protocol, peer, secured } = established;
+    let Established { mut io, protocol, peer, secured, certificate } = established;
     io.keep(Arc::clone(slot));
     let Connections { net, apis, limits, .. } = thread;
+    let usage = &net.shared.usage;
+    let _recorded = kind.has_api().then(|| {
+        let now = (unix_ms() / 1000).cast_signed();
+        let certificate =
+            certificate.map(|certificate| usage.certificates.connect(certificate, now));
+        (usage.traffic.holders.add_connection(&peer), certificate)
+    });
     let dismissal = Rc::new(Dismissal::default());
     let handler = NetHandler {
         dismissal: kind.has_api().then(|| Rc::clone(&dismissal)),

@@ -98,7 +98,7 @@ async fn stand_in(waiting: &Rc<Waiting>, listeners: Vec<Arc<Listener>>, ports: M
 
 async fn connection(waiting: Rc<Waiting>, accepted: Accepted) {
     let protocol = async |established: Established, kind, slot: Arc<Slot>| {
-        let Established { mut io, protocol, peer, secured } = established;
+        let Established { mut io, protocol, peer, secured, .. } = established;
         let dismissal = Rc::new(Dismissal::default());
         let handler = Refuser {
             waiting: Rc::clone(&waiting),

@@ -102,7 +102,7 @@ async fn grant(
     let plan = member.auth.view().plan_grant(&request.name, wanted);
     match plan {
         GrantPlan::Grant => grant.await,
-        GrantPlan::Nothing => Ok(Reply { revision: member.store.revision(), body: Bytes::new() }),
+        GrantPlan::Nothing => Ok(Reply::new(member.store.revision(), Bytes::new())),
         GrantPlan::Replace => {
             let revocation = pb::AuthRoleRevokePermissionRequest {
                 role: request.name.clone(),

@@ -106,7 +106,7 @@ async fn follow(
     let prefix = lock_queue::prefix(&request.name);
     call.set_keys(&prefix, &prefix_end(&prefix));
     let claim = call.claim();
-    let caller = Caller::new(net, &claim, &call.info);
+    let caller = Caller::new(net, &claim, &call.info, Rc::default());
     let mut permits = None;
     loop {
         let read = caller.range_across_elections(&lock_queue::head(&prefix)).await?;

@@ -5,6 +5,7 @@ mod protocol;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -30,6 +31,7 @@ use self::protocol::{Candidate, Grant, Store, Unanswered};
 use super::watch::{POLL_BYTES_MAX, Registration, sleep, stream_config};
 use crate::calls::{NetThreadState, claim, internal};
 use crate::usage::budgets::{self, PermitKind, SpaceReservation};
+use crate::usage::holders::Holding;
 use crate::usage::{self, RequestInfo};
 
 /// The TTL in seconds of the lease that is granted to a caller without one.
@@ -89,13 +91,20 @@ pub struct Caller {
     first: Claim,
     /// Whether the client's unary call has ended.
     ended: Option<Arc<CallEnded>>,
+    /// The revision of the call's latest change of keys, for the access log.
+    changed_at: Rc<Cell<Option<i64>>>,
 }
 
 impl Caller {
     /// Captures the identity and metadata of a call's client.
-    pub fn new(net: &Rc<NetThreadState>, claim: &Claim, info: &CallInfo) -> Self {
+    pub fn new(
+        net: &Rc<NetThreadState>,
+        claim: &Claim,
+        info: &CallInfo,
+        changed_at: Rc<Cell<Option<i64>>>,
+    ) -> Self {
         let ended = CALL.try_with(Arc::clone).ok();
-        Self { net: Rc::clone(net), info: info.clone(), first: claim.clone(), ended }
+        Self { net: Rc::clone(net), info: info.clone(), first: claim.clone(), ended, changed_at }
     }
 
     /// The same user with its current permissions: a call may wait for long.
@@ -230,11 +239,14 @@ impl Caller {
             received: 0,
             at: Instant::now(),
         };
-        budgets.admit_paid(&net.budgets, &request, |keys| net.member.store.usage(keys).bytes)
+        budgets.admit_paid(&net.budgets, &request, |keys| net.member.store.usage(keys))
     }
 
-    /// Converts a reply to the response that a client would receive.
+    /// Converts a reply to the response that a client would receive, and records the revision of a change.
     fn response<A: Message + Default>(&self, reply: &Reply) -> Result<A, Status> {
+        if reply.has_changed_keys {
+            self.changed_at.set(Some(reply.revision));
+        }
         let mut out = BytesMut::new();
         self.net.shared.encode(reply, &mut out);
         decoded(out.freeze())
@@ -272,7 +284,7 @@ impl Caller {
         };
         let revision = found.revision;
         let body = found.into_bytes().map_err(|error| internal(&error))?;
-        self.response(&Reply { revision, body })
+        self.response(&Reply::new(revision, body))
     }
 }
 
@@ -405,6 +417,8 @@ pub struct LocalWatch<'c> {
     registration: Registration,
     state: StreamState,
     out: Vec<OutMessage>,
+    /// As for the limits, the caller counts as one watcher.
+    _holding: Holding,
 }
 
 impl<'c> LocalWatch<'c> {
@@ -416,7 +430,9 @@ impl<'c> LocalWatch<'c> {
         let now = net.member.clock.now_ms();
         let state =
             StreamState::new(&net.member.hub, net.doorbell(), registration.token, now, config);
-        Self { caller, registration, state, out: Vec::new() }
+        let who = usage::ClientIdentity::new(&caller.first, caller.info.peer());
+        let _holding = net.shared.usage.traffic.holders.add_watchers(who, 1);
+        Self { caller, registration, state, out: Vec::new(), _holding }
     }
 
     /// Watches a key from revision `from`, if the caller has permission.

@@ -29,7 +29,7 @@ use crate::calls::cold::run_blocking;
 use crate::calls::{NetThreadState, internal};
 
 fn reply(net: &NetThreadState, body: &impl prost::Message) -> Reply {
-    Reply { revision: net.member.store.revision(), body: body.encode_to_vec().into() }
+    Reply::new(net.member.store.revision(), body.encode_to_vec().into())
 }
 
 /// `Alarm`. As in etcd, even listing the alarms goes through the log, except on an observer.
@@ -191,7 +191,7 @@ pub async fn hash(net: &Rc<NetThreadState>) -> Result<Reply, Status> {
     let hashed = hashed.map_err(|_| Error::Stopped)?;
     let (hash, revision) = hashed.map_err(|e| internal(&e))?;
     let body = pb::HashResponse { header: None, hash }.encode_to_vec().into();
-    Ok(Reply { revision, body })
+    Ok(Reply::new(revision, body))
 }
 
 /// Handles the `HashKV` RPC.

@@ -13,6 +13,7 @@ pub mod snapshot;
 pub mod usage;
 pub mod watch;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -348,14 +349,16 @@ fn serve_in_task(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, messa
     let net = Rc::clone(net);
     tokio::task::spawn_local(async move {
         let ended = call.watch_end();
+        let changed_at = Rc::default();
         let answer = tokio::select! {
             biased;
-            answer = CALL.scope(Arc::clone(&ended), answer(&net, call.method, &call.claim, &info, message)) => Some(answer),
+            answer = CALL.scope(Arc::clone(&ended), answer(&net, call.method, &call.claim, &info, message, &changed_at)) => Some(answer),
             () = cancellation(call.method, &info, &mut call.reply) => None,
             () = net.refusing(), if matches!(call.method, Method::Lock | Method::Campaign) => Some(Err(Error::Stopped.into())),
         };
         // The task of a lock outlives the call. A JSON call wakes only `cancellation`, which has polled it last.
         ended.set();
+        call.set_changed_at(changed_at.get());
         match answer {
             Some(answer) => net.end(call, answer),
             None => net.abandon(call),
@@ -379,15 +382,17 @@ async fn cancellation(method: Method, info: &CallInfo, reply: &mut Responder) {
     }
 }
 
+/// Serves a method that can wait. The methods of locks and elections record their changes in `changed_at`.
 async fn answer(
     net: &Rc<NetThreadState>,
     method: Method,
     claim: &Claim,
     info: &CallInfo,
     message: Bytes,
+    changed_at: &Rc<Cell<Option<i64>>>,
 ) -> Result<CallResponse, Status> {
     let message = &message;
-    let caller = || Caller::new(net, claim, info);
+    let caller = || Caller::new(net, claim, info, Rc::clone(changed_at));
     Ok(match method {
         Method::Alarm => maintenance::alarm(net, claim, message).await?.into(),
         Method::Hash => maintenance::hash(net).await?.into(),

@@ -31,7 +31,7 @@ pub async fn usage(
     let request: pb::UsageRequest = decode(message)?;
     let levels = levels(&request, &own_levels(&net.shared.usage.traffic));
     let response = measure(net, claim, request, levels).await?;
-    Ok(Reply { revision: net.member.store.revision(), body: response.encode_to_vec().into() })
+    Ok(Reply::new(net.member.store.revision(), response.encode_to_vec().into()))
 }
 
 /// Measures the space that keys take, if the caller may read them. Dropping the future cancels the scan.
@@ -121,9 +121,9 @@ pub fn top(net: &NetThreadState) -> Reply {
         }),
         users: loads(top.users, |name| named(String::from_utf8_lossy(&name).into_owned())),
         addresses: loads(top.addresses, |name| named(address_text(&name))),
-        has_costs: false,
+        has_costs: true,
     };
-    Reply { revision: net.member.store.revision(), body: response.encode_to_vec().into() }
+    Reply::new(net.member.store.revision(), response.encode_to_vec().into())
 }
 
 /// The milliseconds since `began`.
@@ -154,7 +154,9 @@ fn load(load: &Load) -> pb::Load {
         events: load.events,
         received_bytes: load.received,
         sent_bytes: load.sent,
-        ..pb::Load::default()
+        time_us: load.time_us,
+        connections: load.connections,
+        watchers: load.watchers,
     }
 }
 

@@ -151,6 +151,7 @@ async fn run(
             Box::pin(send_last_progress(net, call, &mut state, out, sender)).await?;
             return Err(proxy_notice::permission_lost(denial));
         }
+        call.set_watchers(state.len());
         if !out.is_empty() {
             authorization.release_canceled(&out);
             send(net, call, &state, &mut out, sender).await?;

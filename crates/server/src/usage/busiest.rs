@@ -13,7 +13,7 @@ const SETS: usize = 128;
 /// The number of names that each set of the table can hold.
 const WAYS: usize = 8;
 /// Longer names are truncated.
-const MAX_NAME_BYTES: usize = 256;
+pub const MAX_NAME_BYTES: usize = 256;
 /// The number of requests after which all weights are halved.
 const HALF_LIFE: u32 = 1 << 16;
 

@@ -5,13 +5,14 @@ use std::ops::AddAssign;
 use std::time::Instant;
 
 use etch_api::Method;
+use etch_rpc::stop::{only_waits, waits_in_queue};
 
 use super::EndedRequest;
 
 /// The busiest names, each with when its counting began and its load.
 pub type Names = BTreeMap<Vec<u8>, (Instant, Load)>;
 
-/// Counts of requests, events and bytes.
+/// Counts of requests, events, bytes and time, and what a client holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// Reads of keys.
@@ -30,6 +31,12 @@ pub struct Load {
     pub received: u64,
     /// Bytes of answers and events.
     pub sent: u64,
+    /// Microseconds from the requests to their responses.
+    pub time_us: u64,
+    /// Connections that are open now.
+    pub connections: u64,
+    /// Watchers that exist now.
+    pub watchers: u64,
 }
 
 impl AddAssign for Load {
@@ -42,6 +49,9 @@ impl AddAssign for Load {
         self.events += more.events;
         self.received += more.received;
         self.sent += more.sent;
+        self.time_us += more.time_us;
+        self.connections += more.connections;
+        self.watchers += more.watchers;
     }
 }
 
@@ -60,21 +70,28 @@ impl Load {
                 _ => &mut load.others,
             },
         } = 1;
+        // Other clients decide how long these calls last, and the wait costs the member nothing.
+        let waits = waits_in_queue(ended.method) || (ended.is_whole && only_waits(ended.method));
+        if !waits {
+            load.time_us = u64::try_from(ended.took.as_micros()).unwrap_or(0);
+        }
         load
     }
 
     /// Multiplies all counts, for a sampled request that stands for `times` requests.
     pub(super) fn times(mut self, times: u32) -> Self {
-        let Self { reads, writes, leases, watches, others, events, received, sent } = &mut self;
-        for number in [reads, writes, leases, watches, others, events, received, sent] {
+        let Self {
+            reads, writes, leases, watches, others, events, received, sent, time_us, ..
+        } = &mut self;
+        for number in [reads, writes, leases, watches, others, events, received, sent, time_us] {
             *number *= u64::from(times);
         }
         self
     }
 
-    /// One number to rank names by: 1 for each request, event and KiB.
+    /// One number to rank names by: 1 for each request, event, KiB and 10 ms.
     pub fn weight(&self) -> u64 {
         let requests = self.reads + self.writes + self.leases + self.watches + self.others;
-        requests + self.events + (self.received + self.sent) / 1024
+        requests + self.events + (self.received + self.sent) / 1024 + self.time_us / 10_000
     }
 }

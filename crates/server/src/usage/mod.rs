@@ -8,6 +8,8 @@
 mod access_log;
 pub mod budgets;
 mod busiest;
+pub mod certificates;
+pub mod holders;
 pub mod load;
 mod sampler;
 mod sums;
@@ -29,6 +31,7 @@ use etch_rpc::Peer;
 
 use self::access_log::AccessLog;
 use self::budgets::{Budgets, CachedBudgets, Paid, Permit, SpaceReservation};
+use self::certificates::ClientCertificates;
 use self::traffic::Traffic;
 
 /// The identity of a client, as far as it is known.
@@ -87,6 +90,10 @@ pub struct CallUsage {
     pub adding: RefCell<Vec<SpaceReservation>>,
     /// Set once the call has waited for the rates of its budgets.
     pub paid: Option<Paid>,
+    /// How long the call has waited for the rates of its budgets.
+    pub delayed: Duration,
+    /// The revision at which the call has changed keys.
+    pub changed_at: Option<i64>,
 }
 
 /// A request that has ended.
@@ -106,6 +113,8 @@ pub struct EndedRequest<'a> {
     pub sent: usize,
     /// How many keys match a range.
     pub matches: Option<i64>,
+    /// The revision at which the request has changed keys, if it has changed any.
+    pub changed_at: Option<i64>,
     /// The time from the request's arrival to its response.
     pub took: Duration,
     /// When the request ended.
@@ -128,6 +137,7 @@ impl<'a> EndedRequest<'a> {
             received: 7,
             sent: 1045,
             matches: None,
+            changed_at: None,
             took: Duration::from_micros(123),
             at: Instant::now(),
             code: Code::Ok,
@@ -143,6 +153,8 @@ pub struct UsageTracker {
     pub budgets: Budgets,
     /// The counts for `etchctl top`.
     pub traffic: Traffic,
+    /// The certificates that clients use.
+    pub certificates: ClientCertificates,
 }
 
 impl UsageTracker {
@@ -165,7 +177,8 @@ impl UsageTracker {
         };
         let levels = Levels::new(config.usage_separators.as_bytes(), config.usage_depth as usize);
         let traffic = Traffic::new(levels);
-        Ok(Self { access_log, budgets: Budgets::open(&config.limits_file, log), traffic })
+        let budgets = Budgets::open(&config.limits_file, log);
+        Ok(Self { access_log, budgets, traffic, certificates: ClientCertificates::default() })
     }
 
     /// Whether the access log or the budgets need every request. If not, only those that `traffic` samples are

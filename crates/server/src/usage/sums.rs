@@ -9,7 +9,7 @@ use std::time::Instant;
 use super::load::{Load, Names};
 
 /// The most names that are kept.
-const MAX_NAMES: usize = 1024;
+pub const MAX_NAMES: usize = 1024;
 
 struct Sum {
     /// When counting began for this name. If a thread evicts the name, that thread's count since

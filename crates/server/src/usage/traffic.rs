@@ -1,6 +1,8 @@
 //! Counts requests by key prefix, user and client address, for `etchctl top`. Each network thread
 //! has counts of its own, which are added up when a client asks.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -9,13 +11,32 @@ use etch_api::KeyRange;
 use etch_api::levels::Levels;
 use etch_per_thread::PerThread;
 
-use super::busiest::Busiest;
+use super::busiest::{Busiest, MAX_NAME_BYTES};
+use super::holders::Holders;
 use super::load::{Load, Names};
-use super::sums::Sums;
+use super::sums::{MAX_NAMES, Sums};
 use super::{ClientIdentity, EndedRequest, sampler};
 
 /// The thresholds, in events and in bytes, from which a batch or an answer is always counted instead of sampled.
-pub const LARGE: (usize, usize) = (100, 64 << 10);
+const LARGE: (usize, usize) = (100, 64 << 10);
+/// The number of matching keys from which a range is always counted, since its scan may take long.
+const LARGE_SCAN: i64 = 10_000;
+
+/// Whether a request is always counted instead of sampled, by the length of its response and the number of keys that
+/// match its range. A few such requests make up most of the load.
+#[inline]
+pub fn is_large(sent: usize, matches: Option<i64>) -> bool {
+    sent >= LARGE.1 || matches >= Some(LARGE_SCAN)
+}
+
+/// Calls `visit` with the name under which an address is counted. [`address_text`] formats that name.
+fn with_address(address: Option<SocketAddr>, visit: impl FnOnce(&[u8])) {
+    match address.map(|address| address.ip().to_canonical()) {
+        Some(IpAddr::V4(address)) => visit(&address.octets()),
+        Some(IpAddr::V6(address)) => visit(&address.octets()),
+        None => visit(b""),
+    }
+}
 
 /// The counts of one thread.
 #[derive(Default)]
@@ -32,11 +53,30 @@ impl ThreadCounts {
         if let Some(name) = who.user.or(who.certificate) {
             self.users.add(name.as_bytes(), load);
         }
-        match who.address.as_ref().map(SocketAddr::ip).map(|address| address.to_canonical()) {
-            Some(IpAddr::V4(address)) => self.addresses.add(&address.octets(), load),
-            Some(IpAddr::V6(address)) => self.addresses.add(&address.octets(), load),
-            None => self.addresses.add(b"", load),
+        with_address(who.address, |address| self.addresses.add(address, load));
+    }
+}
+
+/// The connections and watchers of each user, or of each address.
+#[derive(Default)]
+struct Held(BTreeMap<Vec<u8>, Load>);
+
+impl Held {
+    fn add(&mut self, name: &[u8], load: Load) {
+        *self.0.entry(name[..name.len().min(MAX_NAME_BYTES)].to_vec()).or_default() += load;
+    }
+
+    /// Adds to `names` what each of them holds. Of the names without counted requests, it adds those that hold most.
+    fn merge_into(self, names: &mut Names, now: Instant) {
+        let mut quiet = Vec::new();
+        for (name, held) in self.0 {
+            match names.get_mut(&name) {
+                Some((_, load)) => *load += held,
+                None => quiet.push((name, (now, held))),
+            }
         }
+        quiet.sort_by_key(|(_, (_, held))| Reverse(held.connections + held.watchers));
+        names.extend(quiet.into_iter().take(MAX_NAMES));
     }
 }
 
@@ -47,6 +87,8 @@ pub struct Traffic {
     /// The totals over all threads by prefix, by user and by address, in that order.
     sums: Mutex<[Sums; 3]>,
     began: Instant,
+    /// The connections and the watchers.
+    pub holders: Holders,
 }
 
 /// The traffic counts of all threads, in total and by prefix, user and address.
@@ -72,7 +114,7 @@ impl Traffic {
     pub fn new(levels: Levels) -> Self {
         let began = Instant::now();
         let sums = Mutex::new([(); 3].map(|()| Sums::new(began)));
-        Self { levels, counted: PerThread::default(), sums, began }
+        Self { levels, counted: PerThread::default(), sums, began, holders: Holders::default() }
     }
 
     /// Whether requests are counted.
@@ -144,7 +186,7 @@ impl Traffic {
         }
     }
 
-    /// Collects the counts of all threads.
+    /// Collects the counts of all threads, and adds up what the clients hold.
     pub fn top(&self) -> Top {
         let mut sums = locked(&self.sums);
         let mut total = Load::default();
@@ -156,7 +198,18 @@ impl Traffic {
             let ThreadCounts { prefixes, users, addresses, .. } = &mut *counted;
             sums.iter_mut().zip([prefixes, users, addresses]).for_each(|(s, of)| s.add(of.take()));
         }
-        let [prefixes, users, addresses] = sums.each_mut().map(|sums| sums.finish(now));
+        let [prefixes, mut users, mut addresses] = sums.each_mut().map(|sums| sums.finish(now));
+        drop(sums);
+        let (mut by_user, mut by_address) = (Held::default(), Held::default());
+        self.holders.for_each(|who, held| {
+            total += held;
+            if let Some(name) = who.user.or(who.certificate) {
+                by_user.add(name.as_bytes(), held);
+            }
+            with_address(who.address, |address| by_address.add(address, held));
+        });
+        by_user.merge_into(&mut users, now);
+        by_address.merge_into(&mut addresses, now);
         Top { began: self.began, total, prefixes, users, addresses }
     }
 }
@@ -191,6 +244,7 @@ mod tests {
             received: 10,
             sent,
             matches: None,
+            changed_at: None,
             took: Duration::ZERO,
             at: Instant::now(),
             code: Code::Ok,
@@ -242,6 +296,35 @@ mod tests {
             let large = |_| traffic.next_events(now + Duration::from_millis(150), events, bytes);
             assert!((0..1000).map(large).all(|sample_weight| sample_weight == 1));
         }
+    }
+
+    #[test]
+    fn the_wait_for_a_lock_or_for_events_is_no_time_spent() {
+        let traffic = Traffic::new(Levels::default());
+        let subject = Subject::default();
+        for method in [Method::Range, Method::Lock, Method::Campaign, Method::Observe] {
+            traffic.count(&EndedRequest { method, ..EndedRequest::range(&subject) }, 2);
+        }
+        assert_eq!(traffic.top().total.time_us, 2 * 123);
+    }
+
+    #[test]
+    fn the_largest_holders_are_named_among_many() {
+        let traffic = Traffic::new(Levels::default());
+        one(&traffic, Method::Range, "/a", Some("busy"), 5);
+        let hold = |user: &str, count| {
+            let who = ClientIdentity { user: Some(user), ..ClientIdentity::default() };
+            traffic.holders.add_watchers(who, count)
+        };
+        let crowd: Vec<_> = (0..2 * MAX_NAMES).map(|n| hold(&format!("crowd {n}"), 2)).collect();
+        let own = [hold("busy", 1), hold("quiet", 1), hold("quiet", 1)];
+        own[1].set_watchers(500);
+        let top = traffic.top();
+        let watchers = |name: &str| top.users[name.as_bytes()].1.watchers;
+        assert_eq!((watchers("busy"), watchers("quiet"), top.users.len()), (1, 501, 1 + MAX_NAMES));
+        drop((crowd, own));
+        let top = traffic.top();
+        assert_eq!((top.total.watchers, top.users.len()), (0, 1));
     }
 
     #[test]

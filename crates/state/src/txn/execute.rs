@@ -59,7 +59,7 @@ pub(super) fn read(
             }
         }
         let body = Response::Txn(TxnResponse::new(choice.succeeded, ops)).encode(view)?;
-        Ok(Reply { revision: view.revision(), body })
+        Ok(Reply::new(view.revision(), body))
     });
     if !reply.as_ref().is_err_and(ReadError::would_block) {
         store.stats().ranges.add(ranges);

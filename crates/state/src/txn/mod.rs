@@ -54,6 +54,15 @@ pub struct Reply {
     pub revision: i64,
     /// The encoded response without field 1.
     pub body: Bytes,
+    /// Whether the request has changed keys, so that `revision` is the revision of its own changes.
+    pub has_changed_keys: bool,
+}
+
+impl Reply {
+    /// Creates a reply. If the request is a log entry, applying it sets `has_changed_keys`.
+    pub fn new(revision: i64, body: Bytes) -> Self {
+        Self { revision, body, has_changed_keys: false }
+    }
 }
 
 /// Applies a put.
@@ -84,7 +93,7 @@ pub fn delete_range(
 fn finish(batch: &mut WriteBatch<'_>, response: io::Result<Response>) -> Result<Reply, Error> {
     let revision = batch.txn_end();
     let body = response.and_then(|response| response.encode(batch)).map_err(|_| Error::Timeout)?;
-    Ok(Reply { revision, body })
+    Ok(Reply::new(revision, body))
 }
 
 /// Applies a range that came through the log.

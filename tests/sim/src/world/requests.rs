@@ -162,7 +162,7 @@ impl World {
             Ok(true) => self.plan_answer(member, operation),
             Ok(false) => {
                 let Some(answer) = open.answer.take() else { return };
-                let reply = Reply { revision: answer.reply.revision, body: answer.made.freeze() };
+                let reply = Reply::new(answer.reply.revision, answer.made.freeze());
                 let request = &self.history.operations[operation].request;
                 let Some(process) = &self.members[member].process else { return };
                 let outcome = process.outcome_in(request, &reply, answer.term);
@@ -278,7 +278,7 @@ pub fn refused(status: &Status) -> Outcome {
 fn whole(reply: RangeReply) -> Result<Reply, Status> {
     let revision = reply.revision;
     let body = reply.into_bytes().map_err(|e| Status::new(Code::Unknown, e.to_string()))?;
-    Ok(Reply { revision, body })
+    Ok(Reply::new(revision, body))
 }
 
 /// Returns the gRPC method and encoded message of a request.

@@ -48,6 +48,9 @@ pub fn push(out: &mut String, time: &str, ended: &EndedRequest<'_>) {
     if let Some(count) = ended.matches {
         push_number(out, "count", u64::try_from(count).unwrap_or(0));
     }
+    if let Some(revision) = ended.changed_at {
+        push_number(out, "revision", u64::try_from(revision).unwrap_or(0));
+    }
     let micros = u64::try_from(ended.took.as_micros()).unwrap_or(u64::MAX);
     push_number(out, "duration_us", micros);
     push_name(out, "code");

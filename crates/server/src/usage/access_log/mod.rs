@@ -229,6 +229,7 @@ mod tests {
             received,
             sent: 0,
             matches: None,
+            changed_at: None,
             took: Duration::ZERO,
             at: Instant::now(),
             code: Code::Ok,

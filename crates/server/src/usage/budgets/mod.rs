@@ -23,6 +23,7 @@ use etch_config::Network;
 use etch_config::limits::Rule;
 use etch_os::logging::Logger;
 use etch_raft_node::requests::{Adds, Subject};
+use etch_state::mvcc;
 
 use self::bucket::{Bucket, Rate, SECOND};
 pub use self::delay::{Delay, Paid};
@@ -230,7 +231,7 @@ impl Budget {
     fn add(
         &self,
         adds: &Adds,
-        stored: impl Fn(&KeyRange) -> u64,
+        stored: impl Fn(&KeyRange) -> mvcc::Usage,
     ) -> Result<Option<SpaceReservation>, Status> {
         let (Some(most), Some(keys)) = (self.rule.stored, &self.keys) else { return Ok(None) };
         let bytes = adds.within(keys);
@@ -240,10 +241,16 @@ impl Budget {
         // Reserve first, then call `stored`: the index then includes every write that has released its reservation.
         let adding = self.taken.adding.fetch_add(bytes, Ordering::Acquire) + bytes;
         let added = SpaceReservation { taken: Arc::clone(&self.taken), bytes };
-        match stored(keys).saturating_add(adding) > most {
-            true => Err(self.refuse(most, "bytes in the database")),
-            false => Ok(Some(added)),
+        let mvcc::Usage { bytes, live_bytes, .. } = stored(keys);
+        if bytes.saturating_add(adding) <= most {
+            return Ok(Some(added));
         }
+        let old = bytes.saturating_sub(live_bytes);
+        let why = format!(
+            "bytes in the database; the live keys take {live_bytes} bytes, and their history takes {old} bytes \
+             until it is compacted"
+        );
+        Err(self.refuse(most, &why))
     }
 
     fn permit(&self, what: PermitKind) -> Result<Option<Permit>, Status> {
@@ -392,7 +399,7 @@ impl Budgets {
         cached: &RefCell<CachedBudgets>,
         request: &RequestInfo<'_>,
         deadline: Option<Instant>,
-        stored: impl Fn(&KeyRange) -> u64,
+        stored: impl Fn(&KeyRange) -> mvcc::Usage,
     ) -> Result<Admission, Status> {
         let RequestInfo { method, who, subject, is_permitted, received, .. } = request;
         if !self.are_set() || !is_limited(*method) || is_vital(*method, subject) {
@@ -416,7 +423,7 @@ impl Budgets {
         &self,
         cached: &RefCell<CachedBudgets>,
         request: &RequestInfo<'_>,
-        stored: impl Fn(&KeyRange) -> u64,
+        stored: impl Fn(&KeyRange) -> mvcc::Usage,
     ) -> Result<Vec<SpaceReservation>, Status> {
         let mut cached = cached.borrow_mut();
         self.find(&mut cached, &request.who, request.subject, request.is_permitted);
@@ -470,7 +477,7 @@ impl Budgets {
 fn reserve_space(
     cached: &CachedBudgets,
     subject: &Subject,
-    stored: impl Fn(&KeyRange) -> u64,
+    stored: impl Fn(&KeyRange) -> mvcc::Usage,
 ) -> Result<Vec<SpaceReservation>, Status> {
     cached.found().filter_map(|budget| budget.add(&subject.adds, &stored).transpose()).collect()
 }

@@ -50,7 +50,8 @@ impl Scene {
         let who = ClientIdentity { user: Some(user), ..ClientIdentity::default() };
         let request_info =
             RequestInfo { method, who, subject, is_permitted, received: 10, at: Instant::now() };
-        match self.budgets.admit(&self.cached, &request_info, Some(request_info.at), |_| 1000) {
+        let stored = mvcc::Usage { bytes: 1000, live_bytes: 100, ..<_>::default() };
+        match self.budgets.admit(&self.cached, &request_info, Some(request_info.at), |_| stored) {
             Ok(Admission::Now(adding)) => Ok(adding),
             Ok(Admission::Later(_)) => panic!("it waits"),
             Err(status) => Err(status.message.into_owned()),
@@ -109,7 +110,8 @@ fn a_prefix_that_is_full_takes_no_more() {
     let text = "limits: [{prefix: a/, stored-bytes: 1300}, {prefix: b/, stored-bytes: 1299}]";
     let scene = Scene::new(text);
     assert_eq!(scene.ask(Method::Put, "ann", "a/1"), Ok(()));
-    let why = "etcdserver: the limit \"prefix b/\" allows 1299 bytes in the database";
+    let why = "etcdserver: the limit \"prefix b/\" allows 1299 bytes in the database; the live keys take 100 \
+               bytes, and their history takes 900 bytes until it is compacted";
     assert_eq!(scene.ask(Method::Put, "ann", "b/1"), Err(why.to_owned()));
 }
 

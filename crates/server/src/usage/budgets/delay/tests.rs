@@ -50,7 +50,10 @@ async fn run(scene: Rc<Scene>, request: Request) -> Outcome {
     let deadline = timeout_ms.map(|ms| at + Duration::from_millis(ms));
     let mut paid = None;
     while paid.is_none() {
-        match budgets.admit(&scene.cached, &request_info, deadline, |_| 0).map_err(refused)? {
+        match budgets
+            .admit(&scene.cached, &request_info, deadline, |_| Default::default())
+            .map_err(refused)?
+        {
             Admission::Now(_) => break,
             Admission::Later(delay) => paid = delay.wait(budgets).await.map_err(refused)?,
         }
