@@ -302,6 +302,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the certificate {{ $labels.subject }} ({{ $labels.endpoint }}, {{ $labels.usage }}) has {{ $value | humanizeDuration }} left: new connections then fail"
 
+      # A member has a series only in the last tenth of the certificate's lifetime, and at most 21 days ahead.
+      - alert: EtchClientCertificateExpiresSoon
+        expr: min by (job, namespace, subject) (etch_tls_client_certificate_expiry_timestamp_seconds)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A client of {{ $labels.job }} uses the certificate {{ $labels.subject }}, which ends at {{ $value | humanizeTimestamp }}"
+
       - alert: EtchOwnCertificateUntrusted
         expr: etch_tls_own_certificate_untrusted > 0
         for: 1m

@@ -16,6 +16,23 @@ tests:
         eval_time: 20m
         exp_samples: []
 
+  - name: the certificate of a client is one warning for all members, and pages nobody even after its end
+    interval: 1m
+    input_series:
+      - {series: 'etch_tls_client_certificate_expiry_timestamp_seconds{job="etch", instance="a", subject="CN=shop"}', values: 300x14 stale}
+      - {series: 'etch_tls_client_certificate_expiry_timestamp_seconds{job="etch", instance="b", subject="CN=shop"}', values: 300x14 stale}
+    alert_rule_test:
+      - alertname: EtchClientCertificateExpiresSoon
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: etch, subject: CN=shop}
+            exp_annotations: {summary: "A client of etch uses the certificate CN=shop, which ends at 1970-01-01 00:05:00 +0000 UTC"}
+      - {alertname: EtchClientCertificateExpiresSoon, eval_time: 16m, exp_alerts: []}
+    promql_expr_test:
+      - expr: *paged
+        eval_time: 20m
+        exp_samples: []
+
   - name: a rolling restart pages nobody
     interval: 1m
     input_series:

@@ -30,8 +30,8 @@ func TestMonitoringFiles(t *testing.T) {
 	types, _ := harness.Connect(t, harness.StartServer(t, "etch", "--peer-cert-file="+id.Cert, "--peer-key-file="+id.Key, "--listen-peer-urls=https://127.0.0.1:0",
 		"--archive-url=file://"+t.TempDir(), "--archive-unencrypted")).Families(t)
 	metric := regexp.MustCompile(`\b(etcd|etch|grpc_server|process|os)_[a-z0-9_]+`)
-	// These need a second member, an alarm, a backup, a limit or --auto-join.
-	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_|etch_limits_|etch_join_state$)`)
+	// These need a second member, an alarm, a backup, a limit, an old client certificate or --auto-join.
+	conditional := regexp.MustCompile(`^(etcd_network_peer_|etcd_debugging_server_alarms$|etch_backup_|etch_limits_|etch_tls_client_|etch_join_state$)`)
 	for _, name := range []string{"alerts.yaml", "dashboard.json"} {
 		found := metric.FindAllString(docsFile(t, "monitoring/"+name), -1)
 		if len(found) < 10 {
