@@ -44,6 +44,10 @@ var manual = []walk{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/getting-started/secure-cluster.md#open-the-console",
 		"docs/operators/tls-and-auth.md",
 	}},
+	{needs: "age-keygen", parts: []string{
+		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
+		"docs/operators/backup.md#see-what-the-archive-has", "docs/operators/shared-cluster.md",
+	}},
 	{parts: []string{"docs/operators/cluster-changes.md"}},
 	{parts: []string{"docs/operators/etchctl.md"}},
 	{parts: []string{"docs/operators/export.md"}},
