@@ -16,7 +16,7 @@ pub(crate) const PREFIX: usize = 5;
 /// uncompressed, because compressing them would block the thread.
 const COMPRESSED_BYTES_MAX: usize = 256 * 1024;
 
-/// How many bytes of a lazy message are produced between yields, for an in-process call.
+/// How many bytes of a message are produced or copied between yields, for an in-process call.
 const TURN_BYTES: usize = 128 * 1024;
 
 pub(crate) fn prefix(len: usize) -> [u8; PREFIX] {
@@ -90,14 +90,11 @@ impl Payload {
         }
     }
 
-    /// Returns the message as contiguous bytes, copied if needed. Returns `None` for a message
-    /// that is produced while it is sent.
-    pub fn message(&self) -> Option<Bytes> {
-        match &self.0 {
-            Kind::One(message) => Some(message.clone()),
-            Kind::Framed(framed) => Some(framed.slice(PREFIX..)),
-            Kind::Pieces(pieces) => Some(pieces.concat().into()),
-            Kind::Lazy(_) => None,
+    /// The pieces of the message. Only a message that is produced while it is sent is copied.
+    pub fn into_pieces(self) -> Result<Vec<Bytes>, Status> {
+        match self.0 {
+            Kind::Pieces(pieces) => Ok(pieces),
+            _ => Ok(vec![self.into_bytes()?]),
         }
     }
 
@@ -121,10 +118,18 @@ impl Payload {
     }
 
     /// Collects the message into one buffer, and returns it with its source if it is lazy. Yields
-    /// to other tasks between the pieces of a lazy message.
+    /// to other tasks while it copies a large message.
     pub(crate) async fn made(self) -> Result<CollectedResponse, Status> {
         let mut source = match self.0 {
             Kind::Lazy(source) => source,
+            Kind::Pieces(pieces) => {
+                let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
+                for part in pieces.iter().flat_map(|piece| piece.chunks(TURN_BYTES)) {
+                    whole.extend_from_slice(part);
+                    tokio::task::yield_now().await;
+                }
+                return Ok(CollectedResponse { message: whole.freeze(), source: None });
+            }
             _ => {
                 return self
                     .into_bytes()
@@ -371,6 +376,19 @@ mod tests {
         let made = made.await.expect("a message");
         assert_eq!((made.message.len(), made.source.is_some()), (3 * TURN_BYTES, true));
         assert_eq!(turns, 4);
+    }
+
+    #[tokio::test]
+    async fn large_pieces_are_joined_in_turns_with_other_tasks() {
+        let pieces = vec![Bytes::from("head"), vec![1; 3 * TURN_BYTES].into()];
+        let mut made = std::pin::pin!(Payload::pieces(pieces.clone()).made());
+        let mut turns = 0;
+        let made = std::future::poll_fn(|cx| {
+            turns += 1;
+            made.as_mut().poll(cx)
+        });
+        assert_eq!(made.await.expect("a message").message, pieces.concat());
+        assert_eq!(turns, 5);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::mem::take;
+use std::mem::replace;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -96,8 +96,10 @@ impl Body {
 
 /// The state of one response that is being sent.
 struct SendState {
-    /// Encoded bytes that come before the rest of the body: at first the header, or the whole message.
+    /// Encoded bytes that come before the rest of the body: at first the header.
     ready: Bytes,
+    /// The pieces that follow `ready` in a message that is already encoded.
+    encoded: std::vec::IntoIter<Bytes>,
     total: usize,
     /// The part that is not encoded yet. `None` after the last byte or a failure, and while a
     /// blocking thread reads or copies the body.
@@ -134,6 +136,7 @@ impl SendState {
             total,
             unsent: total,
             ready: header,
+            encoded: Default::default(),
             body,
             waiting: None,
             copied: false,
@@ -147,6 +150,20 @@ impl SendState {
         }
     }
 
+    /// Creates the state of a message that is already encoded, in these pieces.
+    fn of_pieces(
+        mut pieces: Vec<Bytes>,
+        permits: Vec<Permit>,
+        reservation: Option<Rc<Reservation>>,
+    ) -> Self {
+        pieces.retain(|piece| !piece.is_empty());
+        let total = pieces.iter().map(Bytes::len).sum();
+        let mut encoded = pieces.into_iter();
+        let mut state = Self::new(encoded.next().unwrap_or_default(), None, permits, reservation);
+        (state.total, state.unsent, state.encoded) = (total, total, encoded);
+        state
+    }
+
     fn next(&mut self, max: usize) -> Option<Result<Bytes, Status>> {
         self.idle_ticks = 0;
         if let (true, Some(body)) = (self.ready.is_empty(), &mut self.body) {
@@ -158,8 +175,11 @@ impl SendState {
         }
         let len = self.ready.len().min(max.max(1));
         // `split_to` would keep the allocation alive after its last byte.
-        let piece =
-            if len == self.ready.len() { take(&mut self.ready) } else { self.ready.split_to(len) };
+        let piece = if len == self.ready.len() {
+            replace(&mut self.ready, self.encoded.next().unwrap_or_default())
+        } else {
+            self.ready.split_to(len)
+        };
         self.unsent -= len;
         if self.unsent == 0 {
             self.end(Code::Ok);
@@ -313,7 +333,11 @@ impl LazyAnswer {
         permits: Vec<Permit>,
         reservation: Option<Rc<Reservation>>,
     ) -> Result<Self, Status> {
-        Ok(net.large_answers.add(SendState::new(message.into_bytes()?, None, permits, reservation)))
+        Ok(net.large_answers.add(SendState::of_pieces(
+            message.into_pieces()?,
+            permits,
+            reservation,
+        )))
     }
 }
 
@@ -436,6 +460,16 @@ mod tests {
         seconds(1);
         assert!(answer.sending.borrow().permits.is_empty());
         assert_eq!((answer.next(2), answer.next(2)), (Some(Ok("c".into())), None));
+    }
+
+    #[test]
+    fn the_pieces_of_an_encoded_message_are_sent_in_order() {
+        let pieces = ["abc", "", "de"].map(Bytes::from).to_vec();
+        let mut answer =
+            LargeAnswers::default().add(SendState::of_pieces(pieces, Vec::new(), None));
+        assert_eq!(answer.total_len(), 5);
+        let sent: Result<Vec<Bytes>, _> = std::iter::from_fn(|| answer.next(2)).collect();
+        assert_eq!(sent, Ok(["ab", "c", "de"].map(Bytes::from).to_vec()));
     }
 
     #[test]

@@ -36,9 +36,8 @@ pub fn has_few_items(txn: &[u8]) -> bool {
     count(txn).is_ok_and(|count| count.items <= ITEMS_MAX)
 }
 
-fn check_urls(mut message: &[u8], field: u64) -> Result<Option<u64>, Status> {
-    let fields = std::iter::from_fn(|| next_field(&mut message).ok().flatten());
-    let urls = fields.filter(|(number, _)| *number == field).count();
+fn check_urls(message: &[u8], field: u64) -> Result<Option<u64>, Status> {
+    let urls = fields(message, field).count();
     if urls > ITEMS_MAX { Err(Error::MemberBadUrls.into()) } else { Ok(None) }
 }
 
@@ -115,6 +114,12 @@ fn count(txn: &[u8]) -> Result<Count, Broken> {
         levels.extend(inner);
     }
     Ok(count)
+}
+
+/// Returns the contents of the length-delimited fields of `message` that have this number.
+pub fn fields(mut message: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
+    let all = std::iter::from_fn(move || next_field(&mut message).ok().flatten());
+    all.filter_map(move |(found, content)| (found == number).then_some(content))
 }
 
 /// Takes the next length-delimited field, and returns its number and content. Returns `None` at the

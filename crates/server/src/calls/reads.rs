@@ -23,8 +23,6 @@ use super::{Encoded, NetThreadState, frontend, internal, slow, text};
 
 /// Responses up to this size are encoded at once; larger ones while they are sent.
 const EAGER_BYTES_MAX: usize = 64 << 10;
-/// Buffer capacity for a response header.
-const HEADER_BYTES: usize = 64;
 /// How often a transaction on a blocking thread is checked for a client that has given up.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -316,10 +314,7 @@ fn read_txn_blocking(net: &NetThreadState, mut call: Call, request: TxnRequest, 
             answer = read_blocking(&net, &call.claim, &request, is_cold) => answer,
             status = lost(&mut call.reply) => Err(status),
         };
-        let answer = match txn_answer(&net, &call, &request, began, answer) {
-            Ok(CallResponse::Reply(reply)) => encode_blocking(&net, reply).await,
-            other => other,
-        };
+        let answer = txn_answer(&net, &call, &request, began, answer);
         end_read(&net, call, Op::ReadonlyTxn, answer);
     });
 }
@@ -332,17 +327,6 @@ pub async fn lost(reply: &mut Responder) -> Status {
             return status;
         }
     }
-}
-
-async fn encode_blocking(net: &NetThreadState, reply: Reply) -> Result<CallResponse, Status> {
-    let shared = Arc::clone(&net.shared);
-    let encode = move || {
-        let mut message = BytesMut::with_capacity(HEADER_BYTES + reply.body.len());
-        shared.encode(&reply, &mut message);
-        message.freeze()
-    };
-    let message = tokio::task::spawn_blocking(encode).await;
-    Ok(CallResponse::Whole(message.map_err(|_| Error::Stopped)?))
 }
 
 async fn read_blocking(

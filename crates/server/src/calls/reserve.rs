@@ -35,7 +35,7 @@ const STREAM_WINDOW_BYTES: u64 = 1 << 20;
 enum Form {
     /// Encoded in pieces while the response is sent.
     Streamed,
-    /// Encoded completely, and then copied behind the response header.
+    /// Encoded completely before it is sent. Its size counts twice, as a margin.
     Whole,
     /// Encoded completely, and then converted to JSON, which is a third longer.
     Json,

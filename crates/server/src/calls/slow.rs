@@ -4,30 +4,36 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use etch_api::Method;
-use etch_api::pb::etcdserverpb::response_op::Response;
 use etch_api::pb::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RangeResponse,
-    ResponseHeader, TxnRequest, TxnResponse,
+    DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest,
 };
 use etch_member::clock::unix_ms;
 use etch_os::logging::Level;
 use etch_os::{log_at, log_warn};
-use etch_rpc::{Asked, Payload, Status};
+use etch_rpc::{Asked, Status};
 use etch_state::Reply;
 use prost::Message;
 
-use super::{NetThreadState, lists, text};
+use super::lists::{self, fields};
+use super::{NetThreadState, text};
 use crate::shared::Shared;
 use crate::slow_requests::SlowRequest;
 
 /// The maximum number of characters of a slow request that are kept for the console.
 const MAX_CONTENT: usize = 200;
+/// The protobuf field number of `TxnResponse.responses`.
+const RESPONSES: u64 = 3;
+/// The protobuf field number of `ResponseOp.response_range`.
+const RESPONSE_RANGE: u64 = 1;
+/// The protobuf field number of `RangeResponse.kvs`.
+const KVS: u64 = 2;
 
 /// The parts of a response that the log line needs.
 #[derive(Clone, Copy)]
 pub enum ResponseSummary<'a> {
-    /// The encoded response message.
-    Message(&'a Payload),
+    /// The encoded response without its header, and the length of the whole message. The first is
+    /// empty for the methods that have no statistics.
+    Message(&'a [u8], usize),
     /// A range, which may be encoded lazily: the number of matching keys, and its length.
     Range(i64, usize),
     /// The call failed.
@@ -37,16 +43,36 @@ pub enum ResponseSummary<'a> {
 impl ResponseSummary<'_> {
     fn len(self) -> usize {
         match self {
-            ResponseSummary::Message(payload) => payload.message_len(),
-            ResponseSummary::Range(_, len) => len,
+            ResponseSummary::Message(_, len) | ResponseSummary::Range(_, len) => len,
             ResponseSummary::None => 0,
         }
     }
 
     fn decoded<M: Message + Default>(self) -> M {
-        let ResponseSummary::Message(payload) = self else { return M::default() };
-        payload.message().and_then(|message| M::decode(message).ok()).unwrap_or_default()
+        let ResponseSummary::Message(body, _) = self else { return M::default() };
+        M::decode(body).unwrap_or_default()
     }
+}
+
+/// The `count` of a `RangeResponse`. Decoding the keys of a large response would take as long as reading them.
+#[derive(Message)]
+struct RangeCount {
+    #[prost(int64, tag = "4")]
+    count: i64,
+}
+
+/// The `deleted` of a `DeleteRangeResponse`, without the previous keys.
+#[derive(Message)]
+struct DeleteCount {
+    #[prost(int64, tag = "2")]
+    deleted: i64,
+}
+
+/// The `succeeded` of a `TxnResponse`, without the responses of its operations.
+#[derive(Message)]
+struct TxnOutcome {
+    #[prost(bool, tag = "2")]
+    succeeded: bool,
 }
 
 /// The fields of a `request stats` line. etcd logs -1 for methods that it has no statistics for.
@@ -114,14 +140,14 @@ fn stats(method: Method, message: Bytes, answer: ResponseSummary<'_>) -> Stats {
         Method::Range => {
             let answers = match answer {
                 ResponseSummary::Range(count, _) => count,
-                other => other.decoded::<RangeResponse>().count,
+                other => other.decoded::<RangeCount>().count,
             };
             of(0, answers, text::range(&RangeRequest::decode(message).unwrap_or_default()))
         }
         Method::Put => of(1, 0, text::put(&PutRequest::decode(message).unwrap_or_default())),
         Method::DeleteRange => {
             let request = DeleteRangeRequest::decode(message).unwrap_or_default();
-            of(0, answer.decoded::<DeleteRangeResponse>().deleted, text::delete(&request))
+            of(0, answer.decoded::<DeleteCount>().deleted, text::delete(&request))
         }
         // A failed transaction may have been refused because it is too costly to decode.
         Method::Txn
@@ -142,7 +168,7 @@ fn txn(request: &TxnRequest, answer: ResponseSummary<'_>) -> Stats {
         let content = String::new();
         return Stats { requests: 0, request_size: 0, answers: 0, answer_size: 0, content };
     }
-    let succeeded = answer.decoded::<TxnResponse>().succeeded;
+    let succeeded = answer.decoded::<TxnOutcome>().succeeded;
     let done = if succeeded { &request.success } else { &request.failure };
     Stats {
         requests: size(done.len()),
@@ -201,24 +227,28 @@ pub fn with_revision(len: usize, revision: i64) -> usize {
 /// The `response` field for a transaction: the key count of each range, and the total size.
 pub fn ranges(answer: &Reply) -> String {
     let len = with_revision(answer.body.len(), answer.revision);
-    let answer = TxnResponse::decode(answer.body.clone()).unwrap_or_default();
-    let counts = answer.responses.iter().filter_map(|response| match &response.response {
-        Some(Response::ResponseRange(range)) => {
-            Some(format!("range_response_count:{}", range.kvs.len()))
-        }
-        _ => None,
-    });
+    let ranges = fields(&answer.body, RESPONSES).flat_map(|op| fields(op, RESPONSE_RANGE));
+    let counts = ranges.map(|range| format!("range_response_count:{}", fields(range, KVS).count()));
     format!("responses:<{}> size:{len}", counts.collect::<Vec<_>>().join(" "))
 }
 
 #[cfg(test)]
 mod tests {
+    use etch_api::pb::etcdserverpb::response_op::Response;
+    use etch_api::pb::etcdserverpb::{
+        DeleteRangeResponse, PutResponse, RangeResponse, RequestOp, ResponseOp, TxnResponse,
+    };
+    use etch_api::pb::mvccpb::KeyValue;
+
     use super::*;
 
     fn line(method: Method, request: &impl Message, answer: &impl Message) -> (i64, i64, i64, i64) {
-        let payload = Payload::from(answer.encode_to_vec());
-        let stats =
-            stats(method, request.encode_to_vec().into(), ResponseSummary::Message(&payload));
+        let body = answer.encode_to_vec();
+        let stats = stats(
+            method,
+            request.encode_to_vec().into(),
+            ResponseSummary::Message(&body, body.len()),
+        );
         (stats.requests, stats.request_size, stats.answers, stats.answer_size)
     }
 
@@ -236,5 +266,23 @@ mod tests {
         let deleted = DeleteRangeResponse { deleted: 3, ..DeleteRangeResponse::default() };
         assert_eq!(line(Method::DeleteRange, &delete, &deleted), (0, 5, 3, 2));
         assert_eq!(line(Method::LeaseGrant, &put, &()), (-1, -1, -1, -1));
+    }
+
+    #[test]
+    fn a_transaction_is_described_by_its_branch_and_the_keys_of_its_ranges() {
+        let range = |keys| {
+            let kvs = vec![KeyValue { key: "k".into(), ..KeyValue::default() }; keys];
+            Response::ResponseRange(RangeResponse { kvs, count: 9, ..RangeResponse::default() })
+        };
+        let responses = [range(3), Response::ResponsePut(PutResponse::default()), range(0)];
+        let responses = responses.map(|op| ResponseOp { response: Some(op) }).to_vec();
+        let answer = TxnResponse { header: None, succeeded: true, responses };
+        let request =
+            TxnRequest { success: vec![RequestOp::default(); 3], ..TxnRequest::default() };
+        assert_eq!(line(Method::Txn, &request, &answer).0, 3);
+        assert_eq!(
+            ranges(&Reply { revision: 1, body: answer.encode_to_vec().into(), ..Reply::default() }),
+            "responses:<range_response_count:3 range_response_count:0> size:37"
+        );
     }
 }

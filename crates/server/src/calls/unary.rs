@@ -217,10 +217,13 @@ impl NetThreadState {
     pub fn end(&self, mut call: Call, answer: Result<CallResponse, Status>) {
         let now = Instant::now();
         let mut counted = None;
+        let mut body = Bytes::new();
         let (payload, matches) = match answer {
             Ok(CallResponse::Reply(reply)) => {
                 call.set_changed_at(reply.has_changed_keys.then_some(reply.revision));
-                (self.encode(call.method, &reply), None)
+                let payload = self.encode(call.method, &reply);
+                body = reply.body;
+                (payload, None)
             }
             Ok(CallResponse::Whole(message)) => (message.into(), None),
             Ok(CallResponse::Range(payload, matches)) => (payload, Some(matches)),
@@ -239,7 +242,7 @@ impl NetThreadState {
         let took_ms = counted.unwrap_or_else(|| self.count(&mut call, Code::Ok, now));
         self.log_if_slow(&call, took_ms, || match matches {
             Some(matches) => slow::ResponseSummary::Range(matches, payload.message_len()),
-            None => slow::ResponseSummary::Message(&payload),
+            None => slow::ResponseSummary::Message(&body, payload.message_len()),
         });
         self.usage(&mut call, Ok(payload.message_len()), matches, now);
         let reservation = call.json_reservation().filter(|_| matches.is_none());
