@@ -3,8 +3,14 @@ package load
 // The benchmark of an ordinary day: many quiet clients, and a few writes. See docs/reference/benchmarks.md.
 //
 //	ETCH_MEASURE=1 cargo xtask interop --release TestOrdinaryDay -v
+//
+// The speed of a virtual machine drifts from one run to the next. To judge a change, compare clusters that run at the
+// same time:
+//
+//	ETCH_MEASURE=1 cargo xtask interop --release TestOrdinaryDay -v -ordinary-together -ordinary-programs /tmp/before,etch
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"maps"
@@ -13,6 +19,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -20,8 +27,11 @@ import (
 )
 
 var (
-	ordinaryClientsFlag = flag.String("ordinary-clients", "10,1000,5000", "the rising numbers of clients of TestOrdinaryDay")
-	ordinaryTimeFlag    = flag.Duration("ordinary-time", 14*time.Second, "how long TestOrdinaryDay measures each row")
+	ordinaryClientsFlag  = flag.String("ordinary-clients", "10,1000,5000", "the rising numbers of clients of TestOrdinaryDay")
+	ordinaryTimeFlag     = flag.Duration("ordinary-time", 14*time.Second, "how long TestOrdinaryDay measures each row")
+	ordinaryRoutesFlag   = flag.String("ordinary-routes", "direct,proxy", "what the clients of TestOrdinaryDay connect to: direct, gateway, proxy, replicas")
+	ordinaryProgramsFlag = flag.String("ordinary-programs", "", "the programs of TestOrdinaryDay, as names or absolute paths (default etcd, etch, and the released etch if there is one)")
+	ordinaryTogetherFlag = flag.Bool("ordinary-together", false, "run the clusters of TestOrdinaryDay at the same time")
 )
 
 const ordinaryPutInterval = 50 * time.Millisecond
@@ -103,18 +113,63 @@ func (f *fleet) measureOrdinaryDay(t *testing.T) (row ordinaryRow) {
 }
 
 // growTo adds clients. Their starts are spread over whole periods of the renewals, as those of independent programs would be.
-func (f *fleet) growTo(t testing.TB, clients int) {
+func (f *fleet) growTo(t testing.TB, clients int) error {
 	first, more := len(f.watches), clients-len(f.watches)
 	if more <= 0 || clients < len(f.endpoints) {
-		t.Fatalf("-ordinary-clients must rise, and begin with at least %d", len(f.endpoints))
+		return fmt.Errorf("-ordinary-clients must rise, and begin with at least %d", len(f.endpoints))
 	}
 	f.watches, f.sessions = append(f.watches, make([]*fleetWatch, more)...), append(f.sessions, make([]*fleetSession, more)...)
 	periods := time.Duration(1 + (more-1)/ordinaryStartsPerPeriod)
 	pace := time.Tick(periods * f.plan.ttl / 3 / time.Duration(more))
-	harness.Fine(t, forEachIndex(more, 32, func(i int) error {
+	return forEachIndex(more, 32, func(i int) error {
 		<-pace
 		return f.addClient(t, first+i)
-	}))
+	})
+}
+
+// defaultPrograms returns etcd, etch, and the released etch if there is one.
+func defaultPrograms() []string {
+	return slices.DeleteFunc([]string{"etcd", "etch", harness.ReleasedEtch}, func(name string) bool { return harness.Programs[name] == "" })
+}
+
+// copyProgram returns the path of a new copy of a program. Clusters that ran from one file would share its pages in the
+// processor's caches, and each would need less CPU time than a cluster with a file of its own.
+func copyProgram(t testing.TB, program string) string {
+	source := cmp.Or(harness.Programs[program], program)
+	path := filepath.Join(t.TempDir(), filepath.Base(source))
+	harness.Fine(t, os.WriteFile(path, harness.OK[[]byte](t)(os.ReadFile(source)), 0o755))
+	return path
+}
+
+// compareOrdinaryDays runs a cluster of each program, all at the same time. It returns their rows of the table.
+func compareOrdinaryDays(t *testing.T, route fleetRoute, programs []string, sizes []int) (table string) {
+	plan := fullFleetPlan()
+	plan.route, plan.fronts, plan.connections, plan.users = route, 1, "one", 0
+	var fleets []*fleet
+	for _, program := range programs {
+		fleets = append(fleets, newFleet(t, plan, startFleetCluster(t, plan, copyProgram(t, program), fleetSetup{})))
+	}
+	for _, clients := range sizes {
+		harness.Fine(t, forEachIndex(len(fleets), len(fleets), func(i int) error { return fleets[i].growTo(t, clients) }))
+		rows := make([]ordinaryRow, len(fleets))
+		var running sync.WaitGroup
+		for i, f := range fleets {
+			running.Go(func() {
+				t.Run(fmt.Sprint(clients, "/", filepath.Base(programs[i])), func(t *testing.T) {
+					rows[i] = f.measureOrdinaryDay(t)
+					if causes := f.tally.take().describeCauses(); causes != "" {
+						t.Error(causes)
+					}
+				})
+			})
+		}
+		running.Wait()
+		for i, row := range rows {
+			table += fmt.Sprintf("| %s | %s | %d | %.4f | %.0f | %d MiB | %.1f ms |\n",
+				route, programs[i], clients, row.cores, row.runsPerSecond, row.memoryKiB>>10, row.medianPut.Seconds()*1000)
+		}
+	}
+	return table
 }
 
 func TestOrdinaryDay(t *testing.T) {
@@ -125,27 +180,25 @@ func TestOrdinaryDay(t *testing.T) {
 	for size := range strings.SplitSeq(*ordinaryClientsFlag, ",") {
 		sizes = append(sizes, harness.OK[int](t)(strconv.Atoi(size)))
 	}
-	tuneRuntime(t, slices.Max(sizes))
+	programs, together := defaultPrograms(), 1
+	if *ordinaryProgramsFlag != "" {
+		programs = strings.Split(*ordinaryProgramsFlag, ",")
+	}
+	if *ordinaryTogetherFlag {
+		together = len(programs)
+	}
+	tuneRuntime(t, together*slices.Max(sizes))
 	table := "| Route | Program | Clients | Cores | Wake-ups a second | Memory | Median put |\n|---|---|--:|--:|--:|--:|--:|\n"
-	for _, route := range []fleetRoute{directRoute, proxyRoute} {
-		for _, program := range []string{"etcd", "etch", harness.ReleasedEtch} {
-			if harness.Programs[program] == "" {
-				continue
+	for route := range strings.SplitSeq(*ordinaryRoutesFlag, ",") {
+		if fleetRouteTitles[fleetRoute(route)] == "" {
+			t.Fatalf("-ordinary-routes: unknown route %q", route)
+		}
+		for group := range slices.Chunk(programs, together) {
+			name := filepath.Base(group[0])
+			if len(group) > 1 {
+				name = "together"
 			}
-			t.Run(fmt.Sprint(route, "/", program), func(t *testing.T) {
-				plan := fullFleetPlan()
-				plan.route, plan.fronts, plan.connections, plan.users = route, 1, "one", 0
-				f := newFleet(t, plan, startFleetCluster(t, plan, program, fleetSetup{}))
-				for _, clients := range sizes {
-					f.growTo(t, clients)
-					row := f.measureOrdinaryDay(t)
-					table += fmt.Sprintf("| %s | %s | %d | %.3f | %.0f | %d MiB | %.1f ms |\n",
-						route, program, clients, row.cores, row.runsPerSecond, row.memoryKiB>>10, row.medianPut.Seconds()*1000)
-					if causes := f.tally.take().describeCauses(); causes != "" {
-						t.Errorf("%d clients:\n%s", clients, causes)
-					}
-				}
-			})
+			t.Run(route+"/"+name, func(t *testing.T) { table += compareOrdinaryDays(t, fleetRoute(route), group, sizes) })
 		}
 	}
 	fmt.Print(table)
