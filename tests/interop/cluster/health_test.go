@@ -58,8 +58,7 @@ func TestHealthShowsWhatWillFailLater(t *testing.T) {
 	o.Us.Stop(t, syscall.SIGKILL)
 	status(0, "leader")
 
-	// An earlier release has made the space a part of the password.
-	ctl("user", "add", "root:secret ")
+	ctl("user", "add", "root:secret")
 	ctl("auth", "enable")
 	if out, _, code := harness.ClusterCommand(t, "status", peer); code == 0 {
 		t.Errorf("healthy by a test from before the change\n%s", out)
