@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etch_cluster::health::{Resources, Volume};
 use etch_config::Config;
@@ -29,6 +29,10 @@ const PERIODS_PER_INTERVAL: u64 = INTERVAL.as_millis() as u64 / 100;
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 /// A link is slow if this many of the last minute's 15 probes were delayed.
 const DELAYED_PROBES: usize = 4;
+/// The time that those probes cover.
+const PROBED_TIME: Duration = Duration::from_secs(60);
+/// The machine is overloaded if processes wait for a CPU for this percentage of the time.
+const OVERLOAD_PERCENT: f64 = 50.0;
 
 /// Starts the thread. It ends with the member.
 pub fn start(shared: &Arc<Shared>, config: &Config) -> anyhow::Result<()> {
@@ -44,14 +48,20 @@ fn run(shared: &Shared, wal: &Path) {
     let member = &shared.member;
     let process = shared.role.process();
     let (mut throttling, mut syncs) = (Throttling::default(), Syncs::default());
+    let mut overloaded_at: Option<Instant> = None;
     loop {
+        if fs::read_to_string("/proc/pressure/cpu").is_ok_and(|text| is_overloaded(&text)) {
+            overloaded_at = Some(Instant::now());
+        }
+        // On an overloaded machine, a probe waits for a CPU, and says nothing about the network.
+        let trusts_probes = overloaded_at.is_none_or(|at| at.elapsed() > PROBED_TIME);
         // Read the list each time, because a process can be moved to another cgroup.
         let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let resources = Resources {
             volumes: volumes([("data", &member.snap_dir), ("wal", wal)]),
             throttled_percent: throttling.measure(Path::new(cgroup::ROOT), &cgroups),
             slow_sync_ms: syncs.measure(&member.metrics.disk.wal_fsync),
-            slow_links: slow_links(member),
+            slow_links: if trusts_probes { slow_links(member) } else { Vec::new() },
         };
         process.current().resources = resources;
         if member.lifecycle.wait(INTERVAL, |progress| progress.is_halted).is_halted {
@@ -137,6 +147,12 @@ impl Syncs {
     }
 }
 
+/// Whether the text of `/proc/pressure/cpu` shows an overloaded machine in the last 10 s.
+fn is_overloaded(pressure: &str) -> bool {
+    let percent = pressure.strip_prefix("some avg10=").and_then(|rest| rest.split(' ').next());
+    percent.and_then(|text| text.parse().ok()).is_some_and(|value: f64| value >= OVERLOAD_PERCENT)
+}
+
 fn slow_links(member: &Member) -> Vec<(u64, u64)> {
     let election_timeout = Duration::from_millis(member.election_ms);
     let peers = member.peers.transport.stats().peers.into_iter().filter(|peer| peer.is_peer);
@@ -194,6 +210,12 @@ mod tests {
         assert_eq!(delay(1, 204, 4, 5000), Some(204));
         assert_eq!(delay(250, 250, 0, 1000), Some(250));
         assert_eq!(delay(250, 250, 0, 5000), None);
+    }
+
+    #[test]
+    fn an_overload_shows_in_the_pressure_of_the_last_ten_seconds() {
+        assert!(is_overloaded("some avg10=97.12 avg60=20.00 avg300=4.00 total=1\n"));
+        assert!(!is_overloaded("some avg10=3.50 avg60=90.00 avg300=90.00 total=1\n"));
     }
 
     #[test]
