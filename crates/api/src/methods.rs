@@ -163,6 +163,7 @@ methods! {
     "etchpb.Ledger" {
         Usage "Usage" Unary Repeatable []
         Top "Top" Unary Repeatable []
+        Survey "Survey" Unary Repeatable []
     }
 }
 

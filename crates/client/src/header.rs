@@ -34,5 +34,5 @@ has_header! {
     AuthUserChangePasswordResponse AuthUserGrantRoleResponse AuthUserRevokeRoleResponse
     AuthRoleAddResponse AuthRoleGetResponse AuthRoleListResponse AuthRoleDeleteResponse
     AuthRoleGrantPermissionResponse AuthRoleRevokePermissionResponse;
-    etchpb: UsageResponse TopResponse;
+    etchpb: UsageResponse TopResponse SurveyResponse;
 }

@@ -43,4 +43,10 @@ impl Client {
     pub async fn top(&self, endpoint: impl AsRef<str>) -> Result<etchpb::TopResponse> {
         self.at(endpoint.as_ref(), Method::Top, etchpb::TopRequest {}).await
     }
+
+    /// The status of all members, for `etchctl cluster status`. It may change in any release.
+    #[doc(hidden)]
+    pub async fn survey(&self) -> Result<etchpb::SurveyResponse> {
+        self.core.call(&self.options, Method::Survey, etchpb::SurveyRequest {}).await
+    }
 }

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
+use serde::{Deserialize, Serialize};
 
 use crate::{List, MemberStatus, Mode, Row, Status};
 
 /// The members of a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     /// The cluster's id.
     pub cluster: u64,
@@ -16,7 +17,7 @@ pub struct Roster {
 }
 
 /// The answer of one peer port.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeResult {
     /// The peer did not answer, for the given reason.
     Silent(String),
@@ -61,7 +62,9 @@ impl ProbeResult {
 }
 
 /// The result of probing the listed members, and the other members in their member tables.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+///
+/// A member sends its survey as JSON to `etchctl`, which may be of another release.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The auto-join list that was probed.
     pub list: List,

@@ -89,7 +89,10 @@ const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2
   etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db
   etchctl cluster init --peer-url http://10.0.0.11:2380 --from-archive";
 
-const STATUS: &str = "Asks the peer port of every member for its status. The command needs no quorum, no login and no --auto-join.
+const STATUS: &str = "Shows the status of every member, and names what is wrong: also a slow or nearly full disk, a CPU limit or a bad link.
+
+The command asks a member at --endpoints, which needs root's permissions if authentication is on. If that fails, or with
+--peer-url, it asks the peer ports directly. They need no quorum and no login, but with TLS a member's certificate.
 
 ROLE is leader, voter, learner or observer. While the process runs no member, ROLE is starting, empty, joining, damaged, held or removed.
 LAG is the number of entries that the member has not applied yet. SIZE is the size of its database file.

@@ -44,6 +44,8 @@ pub struct Peers {
     /// The flags, the runtime, and clients of the client ports.
     pub parts: Parts,
     client: Client,
+    /// The client of `--endpoints`, or why that client has failed. `None` with `--peer-url`.
+    endpoints: Option<etch_client::Result<etch_client::Client>>,
     /// The peer URLs that are probed first. The other members are discovered from their answers.
     seeds: Vec<String>,
     /// Maps a member's advertised peer URL, which may be unreachable from this machine, to the seed
@@ -75,15 +77,22 @@ impl Peers {
         {
             return Err(bad_args(format!("--certs-dir needs TLS, but {url} does not use TLS")));
         }
-        let seeds = match parts.matches.list("peer-url") {
-            [] => parts.runtime.block_on(seeds_of_endpoints(&parts, scheme)),
-            given => given.iter().map(|url| seed(url, scheme)).collect::<Result<_, _>>()?,
+        let (seeds, endpoints) = match parts.matches.list("peer-url") {
+            [] => match parts.runtime.block_on(ask_endpoints(&parts)) {
+                Ok((seeds, client)) => (seeds, Some(Ok(client))),
+                Err(error) => {
+                    let guessed =
+                        parts.endpoints().iter().filter_map(|e| default_peer_url(e, scheme));
+                    (guessed.collect(), Some(Err(error)))
+                }
+            },
+            given => (given.iter().map(|url| seed(url, scheme)).collect::<Result<_, _>>()?, None),
         };
         if seeds.is_empty() {
             return Err(bad_args("--endpoints name no host: give --peer-url"));
         }
         let client = Client::new(Arc::new(TlsDialer(connector)));
-        Ok(Self { parts, client, seeds, aliases: RefCell::default() })
+        Ok(Self { parts, client, endpoints, seeds, aliases: RefCell::default() })
     }
 
     /// Probes the seed URLs, and then all members in the auto-join list and the member tables that
@@ -134,6 +143,19 @@ impl Peers {
             // list.
             Ok(self.take(&survey.answers, &more).await)
         })
+    }
+
+    /// Asks a member at `--endpoints` for its own survey, which needs root's permissions. Returns
+    /// `None` with `--peer-url`.
+    pub fn survey_of_a_member(&self) -> Option<anyhow::Result<Survey>> {
+        let failed = |error: &etch_client::Error| anyhow!(fail::at("--endpoints", error));
+        let ask = |client: &etch_client::Client| {
+            // The member may wait for silent members in three rounds of probes.
+            let client = client.with_timeout(self.parts.limit.saturating_mul(3));
+            let response = self.parts.runtime.block_on(client.survey()).map_err(|e| failed(&e))?;
+            Ok(serde_json::from_slice(&response.json)?)
+        };
+        Some(self.endpoints.as_ref()?.as_ref().map_err(failed).and_then(ask))
     }
 
     /// Returns `true` if a member runs at a seed URL, or if a seed accepts connections but cannot
@@ -388,17 +410,14 @@ fn seed(text: &str, default_scheme: &str) -> Result<String, Failure> {
     Ok(url.to_string())
 }
 
-async fn seeds_of_endpoints(parts: &Parts, scheme: &str) -> Vec<String> {
+/// Connects to `--endpoints`, and returns the peer URLs of the members with the client.
+async fn ask_endpoints(parts: &Parts) -> etch_client::Result<(Vec<String>, etch_client::Client)> {
     // A member without data, or one that waits for a quorum, accepts the connection and never answers.
     let timeout = span(&parts.matches, "dial-timeout");
     let timeout = if timeout.is_zero() { parts.limit } else { timeout };
-    let list = async {
-        parts.probing_client().await?.with_timeout(timeout).member_list_serializable().await
-    };
-    match list.await {
-        Ok(list) => list.members.into_iter().flat_map(|member| member.peer_ur_ls).collect(),
-        Err(_) => parts.endpoints().iter().filter_map(|e| default_peer_url(e, scheme)).collect(),
-    }
+    let client = parts.probing_client().await?;
+    let list = client.with_timeout(timeout).member_list_serializable().await?;
+    Ok((list.members.into_iter().flat_map(|member| member.peer_ur_ls).collect(), client))
 }
 
 fn default_peer_url(endpoint: &str, default_scheme: &str) -> Option<String> {

@@ -1,5 +1,5 @@
-//! `cluster status`: joins the answers of the peer ports, and of etcd's client ports, into one
-//! report.
+//! `cluster status`: joins a survey of the peer ports, and the answers of etcd's client ports, into
+//! one report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -40,14 +40,40 @@ pub fn report_once(
 ) -> Result<Report, Failure> {
     let began = Instant::now();
     loop {
-        let mut survey = peers.survey().map_err(Attempt::give_up)?;
-        peers.parts.runtime.block_on(peers.add_observers(&mut survey));
+        let survey = take_survey(peers)?;
         let etcds = peers.parts.runtime.block_on(ask_etcds(peers, &survey));
         let report = report(&survey, &etcds);
         if is_final(&report.judgment) || began.elapsed() >= timeout {
             return Ok(report);
         }
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the survey of a member at `--endpoints`, or else a survey of the peer ports from here.
+///
+/// A member without a leader may be cut off from the others, so its survey is only the last resort.
+fn take_survey(peers: &Peers) -> Result<Survey, Failure> {
+    let has_leader =
+        |survey: &Survey| View::new(survey, &Evidence::default()).leader.is_some_and(|id| id != 0);
+    let of_member = match peers.survey_of_a_member() {
+        Some(Ok(survey)) if has_leader(&survey) => return Ok(survey),
+        other => other,
+    };
+    match (peers.survey().map_err(Attempt::give_up), of_member) {
+        (Ok(mut survey), _) => {
+            peers.parts.runtime.block_on(peers.add_observers(&mut survey));
+            Ok(survey)
+        }
+        (Err(_), Some(Ok(survey))) => Ok(survey),
+        (Err(failure), Some(Err(why))) => {
+            let cause = format!(
+                "{}. The client ports, which need root, have failed too: {why}",
+                failure.cause
+            );
+            Err(failure.because(cause))
+        }
+        (Err(failure), None) => Err(failure),
     }
 }
 
@@ -76,10 +102,13 @@ async fn ask_etcds(peers: &Peers, survey: &Survey) -> BTreeMap<String, Etcd> {
     };
     let versions = join_all(etcds.iter().map(|(url, _)| peers.etcd_version(url)));
     let (versions, answers) = join(versions, join_all(endpoints.into_iter().map(probe))).await;
-    let answers: Vec<_> = answers.iter().flatten().map(member_status).collect();
-    let etcd = |(row, version): (Option<&Row>, _)| {
-        let own = answers.iter().find(|member| row.is_some_and(|row| row.id == member.id));
-        Etcd { version, member: own.cloned() }
+    let answers: Vec<_> =
+        answers.iter().flatten().map(|a| (member_status(a), &a.status.version)).collect();
+    let etcd = |(row, version): (Option<&Row>, Option<String>)| {
+        let own = answers.iter().find(|(member, _)| row.is_some_and(|row| row.id == member.id));
+        // Only one of the two ports may be reachable from here.
+        let version = version.or_else(|| own.map(|(_, version)| (*version).clone()));
+        Etcd { version, member: own.map(|(member, _)| member.clone()) }
     };
     etcds.iter().map(|(url, _)| (*url).clone()).zip(rows().zip(versions).map(etcd)).collect()
 }

@@ -106,6 +106,10 @@ fn request(to: &Namespace, method: Method, message: Bytes) -> Result<Bytes, Stat
             Code::PermissionDenied,
             "a snapshot holds all keys, and this proxy shows a namespace only",
         )),
+        Method::Survey => Err(Status::new(
+            Code::PermissionDenied,
+            "this proxy shows a namespace only, and not the status of the members",
+        )),
         Method::Top => Err(Status::new(
             Code::PermissionDenied,
             "this proxy shows a namespace only, and not who uses all keys",

@@ -169,6 +169,7 @@ impl Frontend<'_> {
             | Method::Downgrade
             | Method::Defragment
             | Method::Top
+            | Method::Survey
             | Method::MoveLeader => {
                 self.require_admin(claim)?;
                 Ok(Step::Serve(message))
@@ -379,7 +380,7 @@ fn note_lease(subject: Option<&mut Subject>, lease: i64) {
 fn admit_to_learner(view: &View, method: Method, message: &Bytes) -> Result<(), Error> {
     let may = match method {
         _ if view.is_observer() && observer::serves(method, message) => true,
-        Method::Status | Method::Snapshot | Method::Usage | Method::Top => true,
+        Method::Status | Method::Snapshot | Method::Usage | Method::Top | Method::Survey => true,
         Method::Range => pb::RangeRequest::decode(message.clone()).is_ok_and(|r| r.serializable),
         _ => false,
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etch_api::decode::decode;
 use etch_api::pb::etcdserverpb as pb;
+use etch_api::pb::etchpb::SurveyResponse;
 use etch_api::pb::raftpb::ConfChangeType;
 use etch_api::{Code, Error, Status};
 use etch_config::{peer_urls, urls};
@@ -21,7 +22,8 @@ use etch_state::members::{Admission, Member, Members};
 use prost::Message;
 
 use crate::calls::metadata::Metadata;
-use crate::calls::{NetThreadState, claim};
+use crate::calls::{NetThreadState, claim, internal};
+use crate::judgment;
 
 /// Converts a member to its protobuf message.
 fn to_proto(member: &Member) -> pb::Member {
@@ -197,6 +199,13 @@ async fn is_listed_among_etchs(net: &NetThreadState, given: &[String]) -> bool {
     let others: Vec<String> = net.member.other_members().flat_map(|(_, urls)| urls).collect();
     let answers = probe(&net.member.peers.client, &others, &join.process.config).await;
     answers.iter().all(|answer| answer.status().is_some())
+}
+
+/// `Survey`, with which `etchctl cluster status` works without access to the peer ports.
+pub async fn survey(net: &NetThreadState) -> Result<Bytes, Status> {
+    let survey = judgment::survey(&net.shared, &net.shared.role.process().config).await;
+    let json = serde_json::to_vec(&survey).map_err(|error| internal(&error.into()))?;
+    Ok(encoded(&SurveyResponse { header: header(net), json: json.into() }))
 }
 
 const LEADER_IS_ETCD: &str = "the leader cannot check a learner for a user who is known by certificate; \

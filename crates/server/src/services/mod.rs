@@ -88,7 +88,7 @@ fn admit(
 /// specific member, so no other member could answer them.
 fn outlasts_damage(net: &NetThreadState, method: Method) -> bool {
     match method {
-        Method::Status | Method::Top | Method::MoveLeader => true,
+        Method::Status | Method::Top | Method::Survey | Method::MoveLeader => true,
         Method::HealthCheck | Method::HealthList | Method::HealthWatch => true,
         // The operator needs these methods to find and remove a member whose keys differ.
         Method::Alarm
@@ -108,7 +108,7 @@ fn outlasts_damage(net: &NetThreadState, method: Method) -> bool {
 fn is_local(method: Method, info: &CallInfo, message: &Bytes) -> bool {
     let is_local = match method {
         Method::Status | Method::Hash | Method::HashKv => true,
-        Method::Usage | Method::Top => true,
+        Method::Usage | Method::Top | Method::Survey => true,
         Method::Range => decode::<pb::RangeRequest>(message).is_ok_and(|r| r.serializable),
         Method::Txn => {
             decode_txn(message).is_ok_and(|t| txn::is_read_only(&t) && txn::is_serializable(&t))
@@ -439,6 +439,7 @@ async fn answer(
         Method::HealthList => net.shared.health.list(net.member.serving()).into(),
         Method::Usage => usage::usage(net, claim, message).await?.into(),
         Method::Top => usage::top(net).into(),
+        Method::Survey => cluster::survey(net).await?.into(),
         other => unreachable!("{other:?} is answered elsewhere"),
     })
 }
