@@ -1,0 +1,295 @@
+package cluster
+
+// `cluster status` names the resource that is short, with one finding, and the finding ends with the incident.
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etch.test/interop/harness"
+)
+
+// statusOutput runs `cluster status -w json`, and returns what it prints.
+type statusOutput func() string
+
+func statusWith(t *testing.T, flags ...string) statusOutput {
+	return func() string {
+		out, _, _ := harness.ClusterCommand(t, append([]string{"status", "-w", "json"}, flags...)...)
+		return out
+	}
+}
+
+// findings returns all findings except notes, each as "level member: text advice".
+func (status statusOutput) findings() (lines []string, err error) {
+	var report struct {
+		Findings []struct{ Level, Member, Text, Advice string }
+	}
+	err = json.Unmarshal([]byte(status()), &report)
+	for _, f := range report.Findings {
+		if f.Level != "note" {
+			lines = append(lines, fmt.Sprintf("%s %s: %s %s", f.Level, f.Member, f.Text, f.Advice))
+		}
+	}
+	return lines, err
+}
+
+// shows waits until there is exactly one finding, which has all of these parts. Without parts, it waits until there is
+// no finding.
+func (status statusOutput) shows(t *testing.T, parts ...string) {
+	t.Helper()
+	err := harness.RepeatFor(3*harness.Patience, 250*time.Millisecond, func() error {
+		lines, err := status.findings()
+		lacks := func(part string) bool { return !strings.Contains(lines[0], part) }
+		if err == nil && (len(lines) != min(1, len(parts)) || slices.ContainsFunc(parts, lacks)) {
+			return fmt.Errorf("the findings are %q", lines)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatalf("waiting for %q: %v", parts, err)
+	}
+}
+
+// keepCalling repeats a call in the background until the test ends, or until the returned function is called.
+func keepCalling(t *testing.T, pause time.Duration, call func()) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		for harness.SleepWhileActive(ctx, pause) {
+			call()
+		}
+	}()
+	stop = func() { cancel(); <-done }
+	t.Cleanup(stop)
+	return stop
+}
+
+func keepWriting(t *testing.T, client *clientv3.Client) {
+	keepCalling(t, 200*time.Millisecond, func() { harness.PutWithin(client, 5*time.Second, "key", "value") })
+}
+
+func TestStatusNamesANearlyFullDisk(t *testing.T) {
+	t.Parallel()
+	c := harness.NewCluster(t, []string{"etch"})
+	s := c.Members[0]
+	var holder int
+	s.Wrapper, holder = harness.SmallDisk(t, s.Dir, 300)
+	filler := fmt.Sprintf("/proc/%d/root%s/filler", holder, s.Dir)
+	harness.Fine(t, os.WriteFile(filler, make([]byte, 130<<20), 0o600))
+	c.Start(t)
+	status := statusWith(t, "--endpoints="+s.OwnEndpoint())
+	status.shows(t, "problem m0: the disk of the data directory has", "nearly full")
+	if free := s.MetricSum(t, "etch_disk_free_bytes"); free <= 0 || free >= 128e6 {
+		t.Errorf("the metric has %v free bytes", free)
+	}
+	if code, body := harness.HTTPGet(t, "http://"+s.OwnEndpoint()+"/readyz"); code != 200 {
+		t.Error(code, body)
+	}
+	harness.Fine(t, os.Remove(filler))
+	status.shows(t)
+}
+
+// fillQuota writes until the cluster refuses writes.
+func fillQuota(t *testing.T, client *clientv3.Client) {
+	harness.Until(t, "the quota is full", harness.Holds(func() bool {
+		err := harness.PutWithin(client, harness.Patience, "big", strings.Repeat("x", 100_000))
+		return err != nil && strings.Contains(err.Error(), "space exceeded")
+	}))
+}
+
+// The peer ports need a certificate, which the operator's machine does not have.
+func TestStatusThroughTheClientPorts(t *testing.T) {
+	t.Parallel()
+	ca := harness.NewAuthority(t, "members")
+	id := ca.Sign(t, "member", nil)
+	flags := append(harness.Papers{Cert: id.Cert, Key: id.Key, Trusted: ca.File}.Flags(), "--quota-backend-bytes=1000000", "--bcrypt-cost=4")
+	c := harness.NewSecureCluster(t, []string{"etch", "etch"}, func(int) []string { return flags })
+	c.Start(t)
+	client := c.Client(t)
+	harness.WithUsers(t, client, "shop", "shop/")
+	endpoint := "--endpoints=" + c.Endpoints()[0]
+	out := harness.ClusterPrints(t, c, 0, "leader", "status", endpoint, "--user=root:r")
+	if strings.Count(out, " etch ") != 2 {
+		t.Error(out)
+	}
+	harness.ClusterPrints(t, c, 1, "permission denied", "status", endpoint, "--user=shop:shop")
+	harness.ClusterPrints(t, c, 1, "which need root", "status", endpoint)
+
+	fillQuota(t, harness.OpenClient(t, clientv3.Config{Endpoints: c.Endpoints(), Username: "root", Password: "r"}))
+	statusWith(t, endpoint, "--user=root:r").shows(t, "problem : The space quota is full", "etchctl usage", "clears itself")
+}
+
+func TestIncidents(t *testing.T) {
+	harness.SkipUnlessNightly(t, "a finding needs up to a minute to begin, and to end")
+	for name, test := range map[string]func(*testing.T){
+		"syncs/leader":   slowSyncs(1500*time.Millisecond, []int{0}, "warning m0: the member's disk is slow"),
+		"syncs/follower": slowSyncs(3*time.Second, []int{2}, "warning m2: the member's disk is slow"),
+		"syncs/two":      slowSyncs(3*time.Second, []int{1, 2}, "problem : Writes may time out", "on m1 and m2."),
+		"syncs/all":      slowSyncs(6*time.Second, []int{0, 1, 2}, "problem : Writes may time out", "on m0, m1 and m2."),
+		"syncs/stall":    oneStall,
+		"quota":          quotaIsFull,
+		"cpu":            cpuIsLimited,
+		"certificate":    certificateEnds,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t)
+		})
+	}
+	// These run before the others, because members ignore their probes while the machine is overloaded.
+	t.Run("link/loss", linkLosesPackets)
+	t.Run("link/distance", linksAreLong)
+}
+
+func slowSyncs(delay time.Duration, places []int, parts ...string) func(*testing.T) {
+	return func(t *testing.T) {
+		c, disks := withDisks(t, "etch", "etch", "etch")
+		status := statusWith(t, "--endpoints="+c.Endpoints()[0])
+		keepWriting(t, c.Client(t))
+		for _, i := range places {
+			disks[i].syncTakes(t, delay)
+		}
+		status.shows(t, parts...)
+		for _, i := range places {
+			disks[i].syncTakes(t, 0)
+		}
+		status.shows(t)
+	}
+}
+
+// neverShows fails if a finding has this text within the given time.
+func (status statusOutput) neverShows(t *testing.T, text string, duration time.Duration) {
+	t.Helper()
+	for end := time.Now().Add(duration); time.Now().Before(end); time.Sleep(time.Second) {
+		if out := status(); strings.Contains(out, text) || !strings.Contains(out, `"findings"`) {
+			t.Fatal(out)
+		}
+	}
+}
+
+func oneStall(t *testing.T) {
+	c, disks := withDisks(t, "etch")
+	client := c.Client(t)
+	disks[0].syncTakes(t, 4*time.Second)
+	harness.Fine(t, harness.PutWithin(client, harness.Patience, "key", "value"))
+	disks[0].syncTakes(t, 0)
+	keepWriting(t, client)
+	statusWith(t, "--endpoints="+c.Endpoints()[0]).neverShows(t, "syncs take", 20*time.Second)
+}
+
+func quotaIsFull(t *testing.T) {
+	c := harness.RunCluster(t, []string{"etch", "etch", "etch"}, "--quota-backend-bytes=1000000")
+	status, client := statusWith(t, "--endpoints="+c.Endpoints()[0]), c.Client(t)
+	fillQuota(t, client)
+	status.shows(t, "problem : The space quota is full", "etchctl usage")
+	// These are the steps that the finding advises.
+	deleted := harness.OK[*clientv3.DeleteResponse](t)(client.Delete(harness.Timeout(), "big"))
+	harness.OK[*clientv3.CompactResponse](t)(client.Compact(harness.Timeout(), deleted.Header.Revision, clientv3.WithCompactPhysical()))
+	status.shows(t)
+}
+
+// limitCPU gives a process a twentieth of a core, and returns the function that ends the limit.
+func limitCPU(t *testing.T, pid int) (end func()) {
+	root, file, limit, none := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us", "5000", "-1"
+	if _, err := os.Stat(filepath.Join(root, file)); err != nil {
+		root, file, limit, none = "/sys/fs/cgroup", "cpu.max", "5000 100000", "max"
+	}
+	dir, err := os.MkdirTemp(root, "etch-test-")
+	if err != nil {
+		t.Skip("NOT CHECKED: a CPU limit needs root and control groups: ", err)
+	}
+	write := func(dir, name, text string) error { return os.WriteFile(filepath.Join(dir, name), []byte(text), 0) }
+	t.Cleanup(func() {
+		// Only an empty group can be removed. The write fails if the process has ended.
+		write(root, "cgroup.procs", strconv.Itoa(pid))
+		harness.Until(t, "removing the control group", func() error { return os.Remove(dir) })
+	})
+	if err := write(dir, file, limit); err != nil {
+		t.Skip("NOT CHECKED: new control groups have no CPU controller: ", err)
+	}
+	harness.Fine(t, write(dir, "cgroup.procs", strconv.Itoa(pid)))
+	return func() { harness.Fine(t, write(dir, file, none)) }
+}
+
+// The member's syncs are slow too, but the finding must not blame the disk.
+func cpuIsLimited(t *testing.T) {
+	c, disks := withDisks(t, "etch", "etch", "etch")
+	status := statusWith(t, "--endpoints="+c.Endpoints()[0])
+	reader := c.ClientOf(t, c.Endpoints()[2])
+	harness.PutKeys(t, c.Client(t), "big/", 500, 2000)
+	keepWriting(t, c.ClientOf(t, c.Endpoints()[0]))
+	endLimit := limitCPU(t, c.Members[2].Cmd.Process.Pid)
+	disks[2].syncTakes(t, time.Second)
+	keepCalling(t, 5*time.Millisecond, func() { reader.Get(harness.Timeout(), "big/", clientv3.WithPrefix(), clientv3.WithSerializable()) })
+	harness.Until(t, "the member reports slow syncs", harness.Holds(func() bool {
+		var page map[string]any
+		return c.PeerPage(2, "/etch/status", &page) == nil && !strings.Contains(fmt.Sprint(page), "slowSyncMs:<nil>")
+	}))
+	status.shows(t, "warning m2: a CPU limit has throttled the member", "etchctl top")
+	disks[2].syncTakes(t, 0)
+	endLimit()
+	status.shows(t)
+}
+
+// startLinked starts three members on a packet network.
+func startLinked(t *testing.T, roundTrip time.Duration) (*packetNetwork, []*netMachine, statusOutput) {
+	needsPacketNetwork(t)
+	var waiting float64
+	pressure, _ := os.ReadFile("/proc/pressure/cpu")
+	if fmt.Sscanf(string(pressure), "some avg10=%f", &waiting); waiting >= 50 {
+		t.Skipf("NOT CHECKED: processes wait for a CPU for %.0f %% of the time", waiting)
+	}
+	n := newPacketNetwork(t)
+	machines := n.newMachines(3)
+	n.connectAll(roundTrip, 0, machines...)
+	members := startMembers("etch", machines)
+	return n, members, func() string {
+		// The exit status is 1 if the cluster is not healthy, which the findings show too.
+		out, _ := members[0].run("", harness.Programs["etch"], "ctl", "cluster", "status", "-w", "json", endpointsFlag(members[0]))
+		return out
+	}
+}
+
+func linkLosesPackets(t *testing.T) {
+	n, members, status := startLinked(t, 0)
+	n.connect(members[1], 0, 0.3, members[2])
+	status.shows(t, "warning", "is slow or loses packets", members[1].address.String(), members[2].address.String())
+	n.connect(members[1], 0, 0, members[2])
+	status.shows(t)
+}
+
+func linksAreLong(t *testing.T) {
+	_, _, status := startLinked(t, 80*time.Millisecond)
+	status.neverShows(t, "the link to", 40*time.Second)
+	status.shows(t)
+}
+
+func certificateEnds(t *testing.T) {
+	ca := harness.NewLastingAuthority(t, "ca", 365*24*time.Hour)
+	lasting := func(name string, duration time.Duration) harness.Identity {
+		return ca.Sign(t, name, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(duration) })
+	}
+	files := []harness.Papers{newPapers(t), newPapers(t)}
+	for i, duration := range []time.Duration{100 * 24 * time.Hour, 20 * time.Hour} {
+		files[i].Show(t, lasting(fmt.Sprint("m", i), duration))
+		files[i].Trust(t, ca)
+	}
+	c := harness.NewSecureCluster(t, []string{"etch", "etch"}, func(i int) []string { return files[i].Flags() })
+	c.Start(t)
+	status := statusWith(t, "--endpoints="+c.Endpoints()[0])
+	status.shows(t, "warning m1: the member's certificate CN=m1 expires within a day", "Renew")
+	files[1].Show(t, lasting("m1", 100*24*time.Hour))
+	status.shows(t)
+}
