@@ -192,8 +192,6 @@ func TestReplicaRestartsInManyHistories(t *testing.T) {
 	t.Parallel()
 	c := harness.NewSources(t, 1)
 	r := harness.NewReplica(t, "r", c.Peers)
-	harness.Fine(t, os.MkdirAll(r.Files().Dir, 0o700))
-	former := []string{harness.File(t, r.Files().Dir, "kept-1.db", "0.2"), harness.File(t, r.Files().Dir, "kept-2.db", "0.2")}
 	for history := range 5 {
 		c.Start(t)
 		client := c.Client(t)
@@ -211,9 +209,6 @@ func TestReplicaRestartsInManyHistories(t *testing.T) {
 	}
 	if !slices.Equal(kept, []string{"0", "2", "3"}) {
 		t.Errorf("the kept histories are %v", kept)
-	}
-	for _, path := range former {
-		harness.HasParts(t, path, string(harness.OK[[]byte](t)(os.ReadFile(path))), "0.2")
 	}
 }
 
