@@ -546,8 +546,8 @@ fn i14569_without_the_database_of_its_snapshot_a_member_says_why_it_does_not_sta
 #[test]
 fn i5214_a_lost_proposal_of_a_follower_gets_a_plain_timeout() {
     let mut cluster = Cluster::new();
-    // The forwarded proposal is lost with the leader.
-    cluster.members[1].put("key", 1);
+    // The forwarded proposal is lost with the leader, and is not repeated.
+    cluster.members[1].put("key", SINGLE_ATTEMPT);
     cluster.turn(1);
     assert_eq!(cluster.take(MessageType::MsgProp).len(), 1);
     cluster.wire.clear();
@@ -558,7 +558,7 @@ fn i5214_a_lost_proposal_of_a_follower_gets_a_plain_timeout() {
         cluster.exchange(&[1, 2]);
     }
     assert!(cluster.members[2].node.raft.is_leader());
-    assert!(matches!(cluster.members[1].answers[..], [(1, Err(Error::Timeout))]));
+    assert!(matches!(cluster.members[1].answers[..], [(SINGLE_ATTEMPT, Err(Error::Timeout))]));
 }
 
 /// The leader fails while its snapshot is installed. A campaign would make raft-rs read entries that are gone.

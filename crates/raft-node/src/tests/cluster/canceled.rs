@@ -55,9 +55,7 @@ fn a_put_does_not_leave_when_a_new_term_becomes_durable() {
 #[test]
 fn a_forwarded_put_is_not_passed_on_long_after_it_arrived() {
     let mut cluster = Cluster::new();
-    cluster.members[2].put("key", 1);
-    cluster.turn(2);
-    let proposal = cluster.take(MessageType::MsgProp).pop().expect("the leader is asked");
+    let proposal = cluster.hold_unbound_put(2);
     let next = cluster.id(1);
     cluster.members[0].node.step(proposal).expect("a valid proposal");
     assert_eq!(cluster.members[0].node.transfer_leadership(next, Initiator::Leader), Ok(()));

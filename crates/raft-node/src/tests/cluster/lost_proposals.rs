@@ -27,6 +27,11 @@ impl Cluster {
         self.take(MessageType::MsgProp).pop().expect("the leader is asked")
     }
 
+    /// Like [`Cluster::hold_put`], but the proposal has no term and is not repeated, as if the follower ran etcd.
+    pub(super) fn hold_unbound_put(&mut self, through: usize) -> Message {
+        Message { term: None, ..self.hold_put(through, SINGLE_ATTEMPT) }
+    }
+
     /// Lets the last two members elect a leader, and commit an entry of its term.
     fn lose_leader(&mut self) {
         let lost = self.id(0);

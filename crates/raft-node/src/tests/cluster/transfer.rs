@@ -8,9 +8,7 @@ use super::*;
 fn a_write_outlives_the_leader_that_it_was_sent_to() {
     for is_replaced in [false, true] {
         let mut cluster = Cluster::new();
-        cluster.members[2].put("key", 1);
-        cluster.turn(2);
-        let proposal = cluster.take(MessageType::MsgProp).pop().expect("the leader is asked");
+        let proposal = cluster.hold_unbound_put(2);
         let next = cluster.id(1);
         assert_eq!(cluster.members[0].node.transfer_leadership(next, Initiator::Leader), Ok(()));
         if is_replaced {
@@ -27,6 +25,6 @@ fn a_write_outlives_the_leader_that_it_was_sent_to() {
         cluster.exchange(&[0, 1, 2]);
         assert!(cluster.members[1].node.raft.is_leader());
         let answers = &cluster.members[2].answers;
-        assert!(matches!(answers[..], [(1, Ok(_))]), "{answers:?}");
+        assert!(matches!(answers[..], [(SINGLE_ATTEMPT, Ok(_))]), "{answers:?}");
     }
 }
