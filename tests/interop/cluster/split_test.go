@@ -245,20 +245,29 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 // TestRestartOfARestoreBeforeItsFirstCommit: the log has grown but the database has not, as with an old log.
 func TestRestartOfARestoreBeforeItsFirstCommit(t *testing.T) {
 	t.Parallel()
-	log := "--wal-dir=" + filepath.Join(t.TempDir(), "wal")
-	s := harness.StartServer(t, "etch")
-	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
-	s.Stop(t, syscall.SIGTERM)
-	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup, log), "exit status 0")
-	database := filepath.Join(s.Dir, "member", "snap", "db")
-	restored := harness.OK[[]byte](t)(os.ReadFile(database))
-	s.Args = []string{log}
-	s.Start(t)
-	putKey(t, s, "a")
-	s.Stop(t, syscall.SIGKILL)
-	harness.Fine(t, os.WriteFile(database, restored, 0o600))
-	s.Start(t)
-	hasKey(t, s, "a")
+	// etcd runs on the log where the restore has put it, and etch on a log that was moved.
+	for first, used := range map[string]string{"etcd": "restored", "etch": "moved"} {
+		t.Run(first, func(t *testing.T) {
+			logs := t.TempDir()
+			s := harness.StartServer(t, first)
+			backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+			s.Stop(t, syscall.SIGTERM)
+			harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup, "--wal-dir="+logs+"/restored"), "exit status 0")
+			if used != "restored" {
+				harness.Fine(t, os.Rename(logs+"/restored", logs+"/"+used))
+			}
+			database := harness.DatabaseOf(s)
+			restored := harness.OK[[]byte](t)(os.ReadFile(database))
+			s.Args = []string{"--wal-dir=" + logs + "/" + used}
+			s.Start(t)
+			putKey(t, s, "a")
+			s.Stop(t, syscall.SIGKILL)
+			harness.Fine(t, os.WriteFile(database, restored, 0o600))
+			s.Program = "etch"
+			s.Start(t)
+			hasKey(t, s, "a")
+		})
+	}
 }
 
 // TestNoEmptyClusterBesideTheData: Debian's etcd has its data in /var/lib/etcd/default, and etch's service in /var/lib/etcd.

@@ -1,7 +1,7 @@
 //! The files in `member` through which a start or a tool affects later starts. etcd ignores them.
 
 use std::io;
-use std::path::Path;
+use std::path::{self, Path};
 
 use etch_disk::fs::{Disk, Open, absent_as_none, read_all};
 use etch_state::members::Member;
@@ -29,9 +29,10 @@ impl Recovery {
         set(disk, &self.member_dir().join(NEVER_STARTED), is_set)
     }
 
-    /// Whether a restore has written its log outside of `member`, and etch has not opened the directory since.
-    pub(crate) fn is_restore_unopened(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        exists(disk, &self.member_dir().join(RESTORED))
+    /// Whether a restore has written its log to another directory than `wal_dir`, and etch has not opened a log since.
+    pub(crate) fn was_restored_elsewhere(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        let Some(place) = read(disk, &self.member_dir().join(RESTORED))? else { return Ok(false) };
+        Ok(path::absolute(&self.wal_dir).map_err(at(&self.wal_dir))? != Path::new(&place))
     }
 
     /// Durably records that the log may grow from now on.
@@ -51,10 +52,8 @@ impl Recovery {
 
     /// Returns the peer URLs of the members that a recovery has removed, if the member has not served since.
     pub fn removed_peers(&self, disk: &dyn Disk) -> Result<Vec<String>, RecoverError> {
-        let path = self.member_dir().join(REMOVED_PEERS);
-        let bytes = disk.open(&path, Open::Read).and_then(|file| read_all(file.as_ref()));
-        let bytes = absent_as_none(bytes).map_err(at(&path))?.unwrap_or_default();
-        Ok(String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect())
+        let text = read(disk, &self.member_dir().join(REMOVED_PEERS))?.unwrap_or_default();
+        Ok(text.lines().map(str::to_owned).collect())
     }
 
     /// Durably records the members that a recovery has removed, so that the next start can ask them whether they still
@@ -77,6 +76,13 @@ impl Recovery {
 /// Deletes the record of [`Recovery::save_removed_peers`] from the directory `member_dir`, if there is one.
 pub fn forget_removed_peers(disk: &dyn Disk, member_dir: &Path) -> Result<(), RecoverError> {
     set(disk, &member_dir.join(REMOVED_PEERS), false)
+}
+
+/// Returns the content of a file, or `None` if the file does not exist.
+fn read(disk: &dyn Disk, path: &Path) -> Result<Option<String>, RecoverError> {
+    let bytes = disk.open(path, Open::Read).and_then(|file| read_all(file.as_ref()));
+    let bytes = absent_as_none(bytes).map_err(at(path))?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Durably creates an empty file or deletes the file, unless that is already done.

@@ -54,7 +54,7 @@ impl Recovery {
         let lacks_snapshot = log_start == 0 && names.iter().any(is_of_restore);
         // The log of an earlier restore has the same snapshot, but a member has added to that log. etcd does not delete
         // the marker, so the marker counts only while the database is unchanged.
-        let was_used = self.is_restore_unopened(disk)?
+        let was_used = self.was_restored_elsewhere(disk)?
             && names.contains(&format!("{TERM:016x}-{applied:016x}.snap"))
             && matches!(unused_restore(disk, &self.wal_dir), Ok(None));
         if !lacks_snapshot && !was_used {

@@ -25,7 +25,7 @@ use prost::Message as _;
 
 /// The term in which a new cluster's log begins.
 const TERM: u64 = 1;
-/// An empty file in `member` that exists from a restore with its log in another place until the log is first opened.
+/// A file in `member` with the path of a restore's log, if that is in another place. It exists until etch opens the log.
 pub(crate) const RESTORED: &str = "restored";
 
 /// A member's directory that is being built.
@@ -97,7 +97,9 @@ impl NewDirectory<'_> {
         };
         write().map_err(io::Error::other)?;
         if !dir.starts_with(self.work) {
-            disk.open(&self.work.join(RESTORED), Open::Create)?.sync()?;
+            let marker = disk.open(&self.work.join(RESTORED), Open::Create)?;
+            marker.write_at(path::absolute(dir)?.as_os_str().as_encoded_bytes(), 0)?;
+            marker.sync()?;
         }
         sync_parents(disk.as_ref(), dir)
     }
