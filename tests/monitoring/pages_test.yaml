@@ -29,6 +29,10 @@ tests:
             exp_annotations: {summary: "A client of etch uses the certificate CN=shop, which ends at 1970-01-01 00:05:00 +0000 UTC"}
       - {alertname: EtchClientCertificateExpiresSoon, eval_time: 16m, exp_alerts: []}
     promql_expr_test:
+      - expr: 'group by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="EtchClientCertificateExpiresSoon", job="etch"}', value: 1}
       - expr: *paged
         eval_time: 20m
         exp_samples: []

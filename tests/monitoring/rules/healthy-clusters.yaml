@@ -44,6 +44,8 @@ groups:
       - {record: etch_cpu_throttled_percent, expr: member}
       - {record: etch_limits_refused_total, expr: member, labels: {limit: shop}}
       - {record: etch_tls_certificate_expiry_timestamp_seconds, expr: member * 365 * 86400}
+      # This metric has a series only for a certificate that ends soon.
+      - {record: etch_tls_client_certificate_expiry_timestamp_seconds, expr: member < 0}
       - {record: etch_backup_last_success_seconds, expr: vector(time()), labels: {job: node, instance: healthy, server_id: ff}}
       - {record: etch_archive_last_base_timestamp_seconds, expr: member}
       - {record: etcd_server_proposals_failed_total, expr: member * 0}
