@@ -302,6 +302,17 @@ func TestNoEmptyClusterBesideTheData(t *testing.T) {
 	leftover.Start(t)
 	leftover.Stop(t, syscall.SIGTERM)
 	fresh.Start(t)
+	fresh.Stop(t, syscall.SIGTERM)
+	harness.Fine(t, os.RemoveAll(filepath.Join(fresh.Dir, "member")))
+	single := harness.NewServer(t, "etch")
+	single.Dir, single.Args = fresh.Dir, leftover.Args
+	single.Start(t)
+	single.Stop(t, syscall.SIGTERM)
+	harness.Fine(t, os.RemoveAll(filepath.Join(single.Dir, "member")))
+	leftover.Start(t)
+	putKey(t, leftover, "a")
+	leftover.Stop(t, syscall.SIGTERM)
+	harness.EndsWith(t, single, "has the data of this member")
 
 	// A member with --auto-join waits for `cluster init`, which is refused.
 	c := harness.NewCluster(t, []string{"etch"})

@@ -27,8 +27,8 @@ impl Recovery {
     /// Fails if a directory directly above or below the data directory has the data of this member.
     ///
     /// Nested instances have different peer URLs, so the data must have one of `peer_urls`, with any scheme. If this member
-    /// has the default URL, any data counts. Data with the default URL counts if it was ever used. A directory that is
-    /// unreadable or locked does not count.
+    /// has the default URL, data with any other URL counts. Data with the default URL counts if it was ever used. A directory
+    /// that is unreadable or locked does not count.
     pub fn check_no_data_nearby(
         &self,
         disk: &dyn Disk,
@@ -41,12 +41,9 @@ impl Recovery {
                 other.inspect_database(disk).is_ok_and(|stored| stored.revision > 1)
                     || other.root_hash(disk).is_ok_and(|hash| hash.is_some())
             };
-            let is_own = |url: &str| {
-                peer_urls
-                    .iter()
-                    .map(|own| address(own))
-                    .any(|own| own == url || own == DEFAULT_ADDRESS)
-                    || (url == DEFAULT_ADDRESS && is_used())
+            let is_own = |url: &str| match url {
+                DEFAULT_ADDRESS => is_used(),
+                _ => peer_urls.iter().any(|own| [url, DEFAULT_ADDRESS].contains(&address(own))),
             };
             other.own_urls(disk).iter().any(|url| is_own(address(url)))
         };
