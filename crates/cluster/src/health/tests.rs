@@ -105,6 +105,17 @@ fn the_certificate_of_a_client_is_one_warning_even_after_its_expiry() {
 }
 
 #[test]
+fn the_table_is_not_that_of_a_member_that_serves_another_cluster_alone() {
+    let survey = with_c(|c| {
+        let alone = member(c);
+        (alone.cluster, alone.leader, alone.applied) = (8, alone.id, 1000);
+    });
+    let evidence = Evidence::default();
+    let view = View::new(&survey, &evidence);
+    assert_eq!((view.cluster, view.leader), (Some(7), Some(1)));
+}
+
+#[test]
 fn authentication_is_judged_by_the_most_advanced_member() {
     // The member a has applied the most entries.
     for (with_auth, warns) in [("a", false), ("c", true)] {

@@ -49,9 +49,14 @@ pub struct View<'a> {
 impl<'a> View<'a> {
     /// Builds the view from the answers in `survey` and from `evidence`.
     pub fn new(survey: &'a Survey, evidence: &'a Evidence) -> Self {
-        let rank = |answer: &&ProbeResult| match answer.member() {
-            Some(member) => (member.leader != 0 && member.is_voter(), member.applied),
-            None => (true, 0),
+        let cluster_of = |answer: &ProbeResult| answer.table().map(|(id, _)| id);
+        let rank = |answer: &&ProbeResult| {
+            // The indexes of different clusters cannot be compared.
+            let peers = survey.answers.values().filter(|a| cluster_of(a) == cluster_of(answer));
+            match answer.member() {
+                Some(us) => (us.leader != 0 && us.is_voter(), peers.count(), us.applied),
+                None => (true, peers.count(), 0),
+            }
         };
         let newest = survey.answers.values().filter(|a| a.table().is_some()).max_by_key(rank);
         let (cluster, table) = newest.and_then(ProbeResult::table).unzip();
