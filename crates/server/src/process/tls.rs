@@ -3,6 +3,9 @@
 //! The files are loaded once, at the start of the process, where an unusable file is an error. From
 //! then on they are reloaded when they change, and the last usable contents stay in use. So a member
 //! can start while its key and its certificate are being replaced.
+//!
+//! The calls of auto-join to the client ports of other members use the Rust client, which reads its
+//! own copy of the files. Those calls are repeated until the files are usable.
 
 use std::path::Path;
 use std::sync::Arc;
