@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -138,6 +139,41 @@ func TestStatusThroughTheClientPorts(t *testing.T) {
 
 	fillQuota(t, harness.OpenClient(t, clientv3.Config{Endpoints: c.Endpoints(), Username: "root", Password: "r"}))
 	statusWith(t, endpoint, "--user=root:r").shows(t, "problem : The space quota is full", "etchctl usage", "clears itself")
+}
+
+// A member without a leader cannot tell whether the others are down, or whether it is cut off.
+func TestStatusOfAMemberWithoutALeaderSaysWhoseViewItIs(t *testing.T) {
+	if !harness.HasOwnNames(t) {
+		return
+	}
+	ca := harness.NewLastingAuthority(t, "members", year)
+	id := signFor(t, ca, "member", year)
+	flags := harness.Papers{Cert: id.Cert, Key: id.Key, Trusted: ca.File}.Flags()
+	c := harness.NewSecureCluster(t, []string{"etch", "etch"}, func(int) []string { return flags })
+	c.Start(t)
+	c.Members[1].Stop(t, syscall.SIGKILL)
+	harness.ClusterPrints(t, c, 1, "This is the view of one member", "status", "--endpoints="+c.Endpoints()[0])
+}
+
+// The alert EtchWritesFail counts these requests.
+func TestAbandonedWritesAreNoSuccess(t *testing.T) {
+	t.Parallel()
+	c, disks := withDisks(t, "etch")
+	client := c.Client(t)
+	disks[0].syncTakes(t, 2*time.Second)
+	for range 4 {
+		if harness.PutWithin(client, 200*time.Millisecond, "key", "value") == nil {
+			t.Fatal("a put has ended before its sync")
+		}
+	}
+	// This put ends after the others. It may time out too.
+	last := harness.PutWithin(client, harness.Patience, "key", "value")
+	disks[0].syncTakes(t, 0)
+	_, values := (&harness.Side{Server: c.Members[0]}).Families(t)
+	got := values[`etcd_server_request_duration_seconds_count{success="true",type="Put"}`]
+	if want := map[bool]string{true: "1"}[last == nil]; got != want {
+		t.Errorf("%q puts count as successes, want %q", got, want)
+	}
 }
 
 func TestIncidents(t *testing.T) {

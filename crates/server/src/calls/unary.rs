@@ -396,7 +396,8 @@ impl NetThreadState {
         let lost = if may_be_lost { call.reply.lost() } else { None };
         metrics.handled(call.method, lost.as_ref().map_or(code, |status| status.code), took_ms);
         if let Some((op, success)) = call.counts_as {
-            let success = success && lost.is_none();
+            let is_abandoned = matches!(code, Code::Canceled | Code::DeadlineExceeded);
+            let success = success && !is_abandoned && lost.is_none();
             metrics.ops.requested(op, success, Duration::from_millis(took_ms));
             if lost.is_some() && !matches!(op, Op::Range | Op::ReadonlyTxn) {
                 metrics.late_proposals.inc();
