@@ -158,7 +158,10 @@ struct Cluster {
 }
 
 async fn cluster(console: &Console, net: &NetThreadState, claim: &Claim) -> Cluster {
-    let Round { lines: members, replicas, mut judgment } = console.cluster.round(&net.shared).await;
+    let Round { lines: members, replicas, judgment, public_judgment } =
+        console.cluster.round(&net.shared).await;
+    let is_admin = net.frontend().require_admin(claim).is_ok();
+    let mut judgment = if is_admin { judgment } else { public_judgment };
     console.events.note_members(&members);
     if let Some(replica) = net.shared.role.replica()
         && net.member.view.leader() == 0
@@ -194,7 +197,7 @@ async fn cluster(console: &Console, net: &NetThreadState, claim: &Claim) -> Clus
         members,
         replicas,
         events: console.events.list(),
-        slow: net.frontend().require_admin(claim).ok().map(|()| net.shared.slow.list()),
+        slow: is_admin.then(|| net.shared.slow.list()),
     }
 }
 

@@ -68,7 +68,10 @@ pub struct Round {
     /// One row per member, sorted by name.
     pub lines: Vec<Line>,
     pub replicas: Vec<Replica>,
+    /// The findings for administrators.
     pub judgment: Judgment,
+    /// The findings for other users, which name no client.
+    pub public_judgment: Judgment,
 }
 
 /// Caches the most recently polled status of all members.
@@ -91,11 +94,19 @@ impl Cluster {
             Some((_, round)) => &round.lines[..],
             None => &[],
         };
-        let survey = judgment::survey(shared, &self.config).await;
-        let lines = Self::lines(shared, &survey, before).await;
+        let mut survey = judgment::survey(shared, &self.config).await;
         let evidence = Evidence { now_ms: unix_ms(), ..Evidence::default() };
-        let round =
-            Round { lines, replicas: survey.replicas(), judgment: judge(&survey, &evidence) };
+        let judgment = judge(&survey, &evidence);
+        for answer in survey.answers.values_mut() {
+            if let ProbeResult::Etch(status) = answer
+                && let Some(vitals) = &mut status.checks.vitals
+            {
+                vitals.client_certificates.clear();
+            }
+        }
+        let lines = Self::lines(shared, &survey, before).await;
+        let public_judgment = judge(&survey, &evidence);
+        let round = Round { lines, replicas: survey.replicas(), judgment, public_judgment };
         *last = Some((Instant::now(), round.clone()));
         round
     }
