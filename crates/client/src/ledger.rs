@@ -44,9 +44,14 @@ impl Client {
         self.at(endpoint.as_ref(), Method::Top, etchpb::TopRequest {}).await
     }
 
-    /// The status of all members, for `etchctl cluster status`. It may change in any release.
+    /// The status of all members as `endpoint` or any endpoint sees it, for `etchctl cluster status`.
+    /// It may change in any release.
     #[doc(hidden)]
-    pub async fn survey(&self) -> Result<etchpb::SurveyResponse> {
-        self.core.call(&self.options, Method::Survey, etchpb::SurveyRequest {}).await
+    pub async fn survey(&self, endpoint: Option<&str>) -> Result<etchpb::SurveyResponse> {
+        let request = etchpb::SurveyRequest {};
+        match endpoint {
+            Some(endpoint) => self.at(endpoint, Method::Survey, request).await,
+            None => self.core.call(&self.options, Method::Survey, request).await,
+        }
     }
 }

@@ -145,17 +145,17 @@ impl Peers {
         })
     }
 
-    /// Asks a member at `--endpoints` for its own survey, which needs root's permissions. Returns
-    /// `None` with `--peer-url`.
-    pub fn survey_of_a_member(&self) -> Option<anyhow::Result<Survey>> {
+    /// Asks the member at `endpoint`, or any member at `--endpoints`, for its own survey. That needs
+    /// root's permissions. Returns `None` with `--peer-url`.
+    pub async fn survey_of(&self, endpoint: Option<&str>) -> Option<anyhow::Result<Survey>> {
         let failed = |error: &etch_client::Error| anyhow!(fail::at("--endpoints", error));
-        let ask = |client: &etch_client::Client| {
+        let client = match self.endpoints.as_ref()? {
             // The member may wait for silent members in three rounds of probes.
-            let client = client.with_timeout(self.parts.limit.saturating_mul(3));
-            let response = self.parts.runtime.block_on(client.survey()).map_err(|e| failed(&e))?;
-            Ok(serde_json::from_slice(&response.json)?)
+            Ok(client) => client.with_timeout(self.parts.limit.saturating_mul(3)),
+            Err(error) => return Some(Err(failed(error))),
         };
-        Some(self.endpoints.as_ref()?.as_ref().map_err(failed).and_then(ask))
+        let response = client.survey(endpoint).await.map_err(|error| failed(&error));
+        Some(response.and_then(|response| Ok(serde_json::from_slice(&response.json)?)))
     }
 
     /// Returns `true` if a member runs at a seed URL, or if a seed accepts connections but cannot

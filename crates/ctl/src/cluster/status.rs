@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use etch_cli::{Failure, Matches};
-use etch_cluster::health::View;
+use etch_cluster::health::{Finding, Level, View};
 use etch_cluster::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, judge};
 use futures_util::future::{join, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::peers::Peers;
 use crate::display::cluster_status::Report;
@@ -40,9 +41,10 @@ pub fn report_once(
 ) -> Result<Report, Failure> {
     let began = Instant::now();
     loop {
-        let survey = take_survey(peers)?;
+        let (survey, caveat) = take_survey(peers)?;
         let etcds = peers.parts.runtime.block_on(ask_etcds(peers, &survey));
-        let report = report(&survey, &etcds);
+        let mut report = report(&survey, &etcds);
+        report.judgment.findings.extend(caveat);
         if is_final(&report.judgment) || began.elapsed() >= timeout {
             return Ok(report);
         }
@@ -53,19 +55,22 @@ pub fn report_once(
 /// Returns the survey of a member at `--endpoints`, or else a survey of the peer ports from here.
 ///
 /// A member without a leader may be cut off from the others, so its survey is only the last resort.
-fn take_survey(peers: &Peers) -> Result<Survey, Failure> {
-    let has_leader =
-        |survey: &Survey| View::new(survey, &Evidence::default()).leader.is_some_and(|id| id != 0);
-    let of_member = match peers.survey_of_a_member() {
-        Some(Ok(survey)) if has_leader(&survey) => return Ok(survey),
+/// It comes with a note that says so.
+fn take_survey(peers: &Peers) -> Result<(Survey, Option<Finding>), Failure> {
+    let runtime = &peers.parts.runtime;
+    let of_member = match runtime.block_on(peers.survey_of(None)) {
+        Some(Ok(survey)) if has_leader(&survey) => return Ok((survey, None)),
         other => other,
     };
     match (peers.survey().map_err(Attempt::give_up), of_member) {
         (Ok(mut survey), _) => {
-            peers.parts.runtime.block_on(peers.add_observers(&mut survey));
-            Ok(survey)
+            runtime.block_on(peers.add_observers(&mut survey));
+            Ok((survey, None))
         }
-        (Err(_), Some(Ok(survey))) => Ok(survey),
+        (Err(_), Some(Ok(survey))) => Ok(match runtime.block_on(survey_with_leader(peers)) {
+            Some(survey) => (survey, None),
+            None => (survey, Some(one_sided_view())),
+        }),
         (Err(failure), Some(Err(why))) => {
             let cause = format!(
                 "{}. The client ports, which need root, have failed too: {why}",
@@ -74,6 +79,35 @@ fn take_survey(peers: &Peers) -> Result<Survey, Failure> {
             Err(failure.because(cause))
         }
         (Err(failure), None) => Err(failure),
+    }
+}
+
+fn has_leader(survey: &Survey) -> bool {
+    View::new(survey, &Evidence::default()).leader.is_some_and(|id| id != 0)
+}
+
+/// Asks all endpoints, and returns the first survey that has a leader.
+async fn survey_with_leader(peers: &Peers) -> Option<Survey> {
+    let endpoints = peers.parts.endpoints();
+    let mut surveys: FuturesUnordered<_> =
+        endpoints.iter().map(|endpoint| peers.survey_of(Some(endpoint.as_str()))).collect();
+    while let Some(answer) = surveys.next().await {
+        if let Some(Ok(survey)) = answer
+            && has_leader(&survey)
+        {
+            return Some(survey);
+        }
+    }
+    None
+}
+
+fn one_sided_view() -> Finding {
+    Finding {
+        level: Level::Warning,
+        is_emergency: false,
+        member: None,
+        text: "This is the view of one member, which may be cut off while the others work.".into(),
+        advice: "Before you recover the cluster, give the endpoints of all members, or run this command on each member.",
     }
 }
 
