@@ -9,6 +9,7 @@ use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::etcdserverpb::PutRequest;
 use etch_api::pb::raftpb::ConfChangeType;
+use etch_cluster::health::{Checks, RepairTest};
 use etch_cluster::{Added, CallError, Mode, ProbeResult, Roster, Status};
 use etch_state::Reply;
 use etch_state::members::Admission;
@@ -37,6 +38,12 @@ impl World {
             member: self.running(host).map(Process::status),
             url: self.url(host),
             stored: agent.report.stored.clone(),
+            // The server runs these checks, so here they always pass.
+            checks: Checks {
+                read_age_ms: Some(0),
+                repair: Some(RepairTest::default()),
+                ..Checks::default()
+            },
             ..Status::default()
         })
     }
