@@ -9,7 +9,7 @@ pub mod lazy;
 pub mod lists;
 pub mod metadata;
 pub mod reads;
-mod renewals;
+pub mod renewals;
 pub mod reserve;
 mod searches;
 mod slow;

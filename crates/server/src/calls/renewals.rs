@@ -1,16 +1,35 @@
 //! Forwards the lease renewals of all streams of a network thread to the leader, in batches.
 //!
 //! If the leader runs etcd, the renewals are forwarded one by one.
+//!
+//! # Regular renewals wait for each other
+//!
+//! A request to the leader costs about as much CPU time as the rest of a renewal. So a *regular*
+//! renewal waits until [`BATCH_INTERVAL`] has passed since the previous batch. A renewal is regular
+//! if the last renewal of its stream was for the same lease, and began more than [`PERIOD_MIN`] and
+//! less than half the TTL ago.
+//!
+//! - The leader has extended the lease after that last renewal began, and a new leader does not
+//!   shorten it. So the lease has more than a second left, which is ten times the longest wait.
+//! - A client that renews several leases on one stream, or one lease in a loop, does not wait for
+//!   each of them.
+//!
+//! Only the request waits. The leader confirms the renewal as usual, and its answer is passed on at once.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
 use etch_api::Error;
 use etch_member::cluster::routes::RENEWALS_PER_BATCH_MAX;
+use etch_rpc::CallInfo;
+use etch_rpc::stop::{Stage, StopSignal};
 use futures_util::stream::{self, StreamExt as _};
-use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use super::metadata::Metadata;
 
 /// The most batches that wait for the leader's response. Further renewals form the next batch.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
@@ -20,6 +39,10 @@ const STUCK_AFTER: Duration = Duration::from_millis(500);
 const QUEUED_MAX: usize = 64 << 10;
 /// How long renewals are sent singly after the leader has shown that it does not know batches.
 const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(5);
+/// A batch that has only regular renewals is sent no sooner than this after the previous batch.
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// A renewal that follows its predecessor within this time is not regular.
+const PERIOD_MIN: Duration = Duration::from_secs(1);
 
 /// A lease's TTL, or `None` if the renewal has to be forwarded in a request of its own.
 type Outcome = Result<Option<i64>, Error>;
@@ -29,45 +52,115 @@ struct Renewal {
     reply: oneshot::Sender<Outcome>,
 }
 
-/// The queue of renewals for the leader.
-pub struct RenewalBatcher {
-    sender: mpsc::Sender<Renewal>,
-    receiver: Cell<Option<mpsc::Receiver<Renewal>>>,
-    paused_until: Cell<Option<Instant>>,
+/// The state of one client stream that decides whether its next renewal may wait.
+pub struct RenewalStream<'a> {
+    /// The signal of the stream's connection. `None` if the stream's renewals never wait.
+    stop: Option<&'a StopSignal>,
+    /// The renewal that was answered last, unless another renewal has begun since.
+    last: Cell<Option<Renewed>>,
 }
 
-impl Default for RenewalBatcher {
-    fn default() -> Self {
-        let (sender, receiver) = mpsc::channel(QUEUED_MAX);
-        Self { sender, receiver: Cell::new(Some(receiver)), paused_until: Cell::new(None) }
+/// A renewal that the leader has answered.
+#[derive(Clone, Copy)]
+struct Renewed {
+    lease: i64,
+    began: Instant,
+    ttl: Duration,
+}
+
+impl<'a> RenewalStream<'a> {
+    /// Creates the state of the stream `call`. `is_member` is false on a replica.
+    pub fn new(call: &'a CallInfo, is_member: bool) -> Self {
+        // A proxy's stream has the renewals of many clients, and a replica may be far from the leader.
+        let may_wait = is_member && !Metadata::of(call).by_proxy;
+        Self { stop: may_wait.then_some(&call.peer().stop), last: Cell::new(None) }
     }
+
+    /// Records that a renewal begins, and returns whether it is regular.
+    fn begin(&self, lease: i64, now: Instant) -> bool {
+        self.last.take().is_some_and(|last| {
+            let period = now - last.began;
+            last.lease == lease && PERIOD_MIN < period && period < last.ttl / 2
+        })
+    }
+}
+
+/// The queue of renewals for the leader.
+#[derive(Default)]
+pub struct RenewalBatcher {
+    queue: RefCell<Vec<Renewal>>,
+    /// Whether the queue has a renewal that must not wait.
+    is_urgent: Cell<bool>,
+    /// Notified when the queue gets its first renewal, or becomes urgent.
+    changed: Notify,
+    paused_until: Cell<Option<Instant>>,
 }
 
 impl RenewalBatcher {
     /// Renews a lease as part of the next batch.
-    pub async fn renew(&self, lease: i64) -> Outcome {
-        if self.paused_until.get().is_some_and(|until| Instant::now() < until) {
+    pub async fn renew(&self, lease: i64, stream: &RenewalStream<'_>) -> Outcome {
+        let began = Instant::now();
+        let is_regular = stream.begin(lease, began);
+        let queued = self.queue.borrow().len();
+        // Do not wait for room. The renewals of a client that has stopped reading are not polled, so
+        // they would be given the room and never use it.
+        if queued >= QUEUED_MAX || self.paused_until.get().is_some_and(|until| began < until) {
+            self.hurry();
             return Ok(None);
         }
         let (reply, outcome) = oneshot::channel();
-        // Do not wait for room. The renewals of a client that has stopped reading are not polled, so
-        // they would be given the room and never use it.
-        if self.sender.try_send(Renewal { lease, reply }).is_err() {
-            return Ok(None);
+        self.queue.borrow_mut().push(Renewal { lease, reply });
+        if queued == 0 {
+            self.changed.notify_one();
         }
-        outcome.await.unwrap_or(Err(Error::Stopped))
+        let end_wait = async {
+            if let Some(stop) = stream.stop.filter(|_| is_regular) {
+                stop.reached(Stage::Finishing).await;
+            }
+            self.hurry();
+            pending().await
+        };
+        let ttl = tokio::select! {
+            biased;
+            outcome = outcome => outcome.unwrap_or(Err(Error::Stopped))?,
+            never = end_wait => never,
+        };
+        let renewed =
+            |ttl: i64| Renewed { lease, began, ttl: Duration::from_secs(ttl.unsigned_abs()) };
+        stream.last.set(ttl.map(renewed));
+        Ok(ttl)
+    }
+
+    /// Ends the wait of the queued renewals.
+    fn hurry(&self) {
+        if !self.queue.borrow().is_empty() && !self.is_urgent.replace(true) {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Waits for renewals, and takes a batch from the queue. Regular renewals wait until `due`.
+    async fn next_batch(&self, due: Instant) -> Vec<Renewal> {
+        while self.queue.borrow().is_empty() {
+            self.changed.notified().await;
+        }
+        while !self.is_urgent.get() && Instant::now() < due {
+            let _ = timeout_at(due, self.changed.notified()).await;
+        }
+        let mut batch = self.queue.take();
+        let rest = batch.split_off(batch.len().min(RENEWALS_PER_BATCH_MAX));
+        self.is_urgent.set(!rest.is_empty());
+        self.queue.replace(rest);
+        batch
     }
 
     /// Sends batches for as long as the thread lives. `send` has the contract of
     /// [`renew_batch`](etch_member::cluster::leader::renew_batch).
     pub async fn run(&self, send: impl AsyncFn(&[i64]) -> Result<Option<Vec<i64>>, Error>) {
-        let Some(receiver) = self.receiver.take() else { return };
         let in_flight = &Semaphore::new(BATCHES_IN_FLIGHT_MAX);
-        let renewals = stream::unfold(receiver, |mut receiver| async move {
+        let renewals = stream::unfold(Instant::now(), |due| async move {
             let permit = in_flight.acquire().await.ok()?;
-            let mut batch = Vec::new();
-            let count = receiver.recv_many(&mut batch, RENEWALS_PER_BATCH_MAX).await;
-            (count > 0).then_some(((batch, permit), receiver))
+            let batch = self.next_batch(due).await;
+            Some(((batch, permit), Instant::now() + BATCH_INTERVAL))
         });
         let forward = async |(mut batch, permit): (Vec<Renewal>, _)| {
             batch.retain(|renewal| !renewal.reply.is_closed());
@@ -95,73 +188,4 @@ impl RenewalBatcher {
 }
 
 #[cfg(test)]
-mod tests {
-    use etch_member::cluster::routes::RENEW_SINGLY;
-    use futures_util::FutureExt as _;
-    use futures_util::future::join_all;
-
-    use super::*;
-
-    const ROUND_TRIP: Duration = Duration::from_millis(80);
-
-    #[tokio::test(start_paused = true)]
-    async fn many_renewals_share_few_requests_and_each_gets_its_own_ttl() {
-        let batcher = RenewalBatcher::default();
-        let requests = Cell::new(0);
-        let leader = async |leases: &[i64]| {
-            requests.update(|count| count + 1);
-            tokio::time::sleep(ROUND_TRIP).await;
-            Ok(Some(leases.iter().map(|&id| if id == 7 { RENEW_SINGLY } else { 2 * id }).collect()))
-        };
-        let outcomes = tokio::select! {
-            () = batcher.run(leader) => unreachable!(),
-            outcomes = join_all((0..1500).map(|id| batcher.renew(id))) => outcomes,
-        };
-        let expected: Vec<Outcome> = (0..1500).map(|id| Ok((id != 7).then_some(2 * id))).collect();
-        assert_eq!(outcomes, expected);
-        assert!(requests.get() <= BATCHES_IN_FLIGHT_MAX + 1);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn batches_on_dead_connections_do_not_block_later_batches() {
-        let batcher = RenewalBatcher::default();
-        let leader = async |leases: &[i64]| match leases {
-            [2] => Ok(Some(vec![10])),
-            _ => std::future::pending().await,
-        };
-        let client = async {
-            for _ in 0..BATCHES_IN_FLIGHT_MAX {
-                assert!(tokio::time::timeout(ROUND_TRIP, batcher.renew(1)).await.is_err());
-            }
-            tokio::time::timeout(STUCK_AFTER, batcher.renew(2)).await
-        };
-        tokio::select! {
-            () = batcher.run(leader) => unreachable!(),
-            outcome = client => assert_eq!(outcome, Ok(Ok(Some(10)))),
-        }
-    }
-
-    #[test]
-    fn a_renewal_does_not_wait_for_room_in_a_full_queue() {
-        let batcher = RenewalBatcher::default();
-        assert!((0..QUEUED_MAX).all(|_| batcher.renew(1).now_or_never().is_none()));
-        assert_eq!(batcher.renew(1).now_or_never(), Some(Ok(None)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_leader_without_batches_is_asked_again_only_after_a_pause() {
-        let batcher = RenewalBatcher::default();
-        let is_upgraded = Cell::new(false);
-        let leader = async |_: &[i64]| Ok(is_upgraded.replace(true).then(|| vec![10]));
-        let client = async {
-            assert_eq!(batcher.renew(1).await, Ok(None));
-            assert_eq!(batcher.renew(1).await, Ok(None));
-            tokio::time::advance(UNSUPPORTED_PAUSE).await;
-            assert_eq!(batcher.renew(1).await, Ok(Some(10)));
-        };
-        tokio::select! {
-            () = batcher.run(leader) => unreachable!(),
-            () = client => {}
-        }
-    }
-}
+mod tests;

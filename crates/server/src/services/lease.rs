@@ -24,6 +24,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use crate::calls::NetThreadState;
+use crate::calls::renewals::RenewalStream;
 use crate::calls::stream::StreamCall;
 use crate::calls::unary::CallResponse;
 use crate::traces::operation;
@@ -212,14 +213,23 @@ pub async fn keep_alive(
     }
 }
 
+/// The state of a stream for the renewals that it forwards to the leader.
+struct Forwards<'a> {
+    batched: RenewalStream<'a>,
+    /// Permits for the renewals that are forwarded outside a batch.
+    single: Semaphore,
+}
+
 async fn keep_alives(
     net: &Rc<NetThreadState>,
     call: &StreamCall,
     messages: &mut MessageStream,
     sender: &StreamSender,
 ) -> Result<(), Status> {
-    // Permits for the renewals that are forwarded outside a batch.
-    let forwards = Semaphore::new(FORWARDED_MAX);
+    let forwards = Forwards {
+        batched: RenewalStream::new(&call.info, net.member.mode.is_member()),
+        single: Semaphore::new(FORWARDED_MAX),
+    };
     // A sole leader waits for no other member, so it answers sequentially.
     while net.member.view.is_sole_leader() {
         let Some(message) = messages.next().await? else { return Ok(()) };
@@ -276,7 +286,7 @@ fn answers<'a, F: Future<Output = Result<Bytes, Status>>>(
 async fn answer(
     net: &Rc<NetThreadState>,
     call: &StreamCall,
-    forwards: &Semaphore,
+    forwards: &Forwards<'_>,
     message: Bytes,
 ) -> Result<Bytes, Status> {
     let received = message.len();
@@ -299,16 +309,16 @@ async fn renew(
     net: &Rc<NetThreadState>,
     claim: &Claim,
     id: i64,
-    forwards: &Semaphore,
+    forwards: &Forwards<'_>,
 ) -> Result<Bytes, Status> {
     let revision = net.frontend().check_renewal(claim, id)?;
     let renewed = local_or_forward(
         async || renew_as_leader(net, id).await,
         async || {
-            if let Some(ttl) = net.renewals.renew(id).await? {
+            if let Some(ttl) = net.renewals.renew(id, &forwards.batched).await? {
                 return Ok(ttl);
             }
-            let _permit = forwards.acquire().await;
+            let _permit = forwards.single.acquire().await;
             // Boxed, so that the renewals in batches do not carry this large future.
             Box::pin(leader::renew(&net.member, id)).await
         },
