@@ -236,6 +236,15 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 		t.Errorf("doctor after the second restore: %+v", d)
 	}
 	harness.EndsWith(t, s, "is older than the restore")
+
+	// A first start with the right log, by etcd or by etch, does not make the old log acceptable.
+	for _, program := range []string{"etcd", "etch"} {
+		s.Program, s.Args = program, []string{"--wal-dir=" + second}
+		s.Start(t)
+		s.Stop(t, syscall.SIGTERM)
+		s.Program, s.Args = "etch", []string{"--wal-dir=" + restored}
+		harness.EndsWith(t, s, "is older than the restore")
+	}
 	harness.Fine(t, os.RemoveAll(restored))
 	harness.Fine(t, os.Rename(second, restored))
 	s.Start(t)
@@ -309,8 +318,9 @@ func TestNoEmptyClusterBesideTheData(t *testing.T) {
 	single.Start(t)
 	single.Stop(t, syscall.SIGTERM)
 	harness.Fine(t, os.RemoveAll(filepath.Join(single.Dir, "member")))
+	// A user counts as data too, also while authentication is off.
 	leftover.Start(t)
-	putKey(t, leftover, "a")
+	harness.OK[*clientv3.AuthUserAddResponse](t)(harness.NewClient(t, leftover).UserAdd(t.Context(), "ann", "ann"))
 	leftover.Stop(t, syscall.SIGTERM)
 	harness.EndsWith(t, single, "has the data of this member")
 

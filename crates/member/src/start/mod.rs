@@ -181,13 +181,14 @@ impl<'a> Startup<'a> {
     /// Checks a recovery after which the member has not served yet, and records what this start has forced.
     fn check_recovery(&mut self, recovered: &Recovered) -> anyhow::Result<()> {
         let (recovery, disk) = (&self.recovery, self.disk.as_ref());
-        let removed_now = recovered.forced.as_ref().map_or(&[][..], |forced| &forced.removed);
-        recovery.save_removed_peers(disk, removed_now)?;
+        if let Some(forced) = &recovered.forced {
+            recovery.save_removed_peers(disk, &forced.removed)?;
+        }
         // A program that ignores the record may have added members since the recovery.
         if recovered.sole_voter_members.is_some() {
             self.removed_peers = recovery.removed_peers(disk)?;
         }
-        if removed_now.is_empty() {
+        if recovered.forced.as_ref().is_none_or(|forced| forced.removed.is_empty()) {
             let Recovered { identity, member, .. } = recovered;
             let us = member.state.members().get(identity.member).cloned().unwrap_or_default();
             let (own_urls, urls) = (&us.peer_urls, &self.removed_peers);

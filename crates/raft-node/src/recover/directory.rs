@@ -9,7 +9,7 @@ use etch_disk::fs::{Disk, File, Open, absent_as_none, read_all, sync_dir_above};
 use etch_disk::wal::{self, RecordKind, SegmentName, WalError};
 use etch_disk::{backend, snap};
 use etch_state::offline;
-use prost::Message as _;
+use prost::Message;
 
 use super::error::at;
 use super::{Identity, RecoverError, Recovery};
@@ -32,6 +32,12 @@ impl Recovery {
     /// Reads the member id and the cluster id from the WAL. The directory may be damaged: the
     /// beginning of the first or the last segment is enough.
     pub fn identity(&self, disk: &dyn Disk) -> Option<Identity> {
+        let ids: Metadata = self.log_metadata(disk)?;
+        Some(Identity { member: ids.node_id(), cluster: ids.cluster_id() })
+    }
+
+    /// Decodes the metadata of the WAL, if a segment has a readable copy.
+    pub(crate) fn log_metadata<M: Message + Default>(&self, disk: &dyn Disk) -> Option<M> {
         [u64::MAX, 0].into_iter().find_map(|index| {
             let mut found = None;
             // Records are visited only after their checksum is verified, so a later error does not
@@ -39,10 +45,10 @@ impl Recovery {
             // but not at the start of a segment.
             let _ = wal::valid_records(disk, &self.wal_dir, index, |_, kind, data| {
                 if kind == RecordKind::Metadata && found.is_none() {
-                    found = Metadata::decode(data).ok();
+                    found = M::decode(data).ok();
                 }
             });
-            found.map(|ids| Identity { member: ids.node_id(), cluster: ids.cluster_id() })
+            found
         })
     }
 

@@ -1,7 +1,7 @@
 //! The files in `member` through which a start or a tool affects later starts. etcd ignores them.
 
 use std::io;
-use std::path::{self, Path};
+use std::path::Path;
 
 use etch_disk::fs::{Disk, Open, absent_as_none, read_all};
 use etch_state::members::Member;
@@ -9,11 +9,11 @@ use etch_state::members::Member;
 use super::directory::exists;
 use super::error::at;
 use super::{RecoverError, Recovery};
-use crate::restore::RESTORED;
+use crate::restore::RESTORE_ID;
 
 /// An empty file that exists from a start with `--force-new-cluster` until a start without that flag.
 const FORCED: &str = "forced";
-/// Lists the peer URLs of the members that a recovery has removed, until the member has served.
+/// Lists the peer URLs of the members that a recovery has removed, until the member has served at its stored peer URL.
 const REMOVED_PEERS: &str = "removed-peers";
 /// An empty file that exists if only an offline tool has written the checksums in the database.
 const NEVER_STARTED: &str = "never-started";
@@ -29,15 +29,10 @@ impl Recovery {
         set(disk, &self.member_dir().join(NEVER_STARTED), is_set)
     }
 
-    /// Whether a restore has written its log to another directory than `wal_dir`, and etch has not opened a log since.
-    pub(crate) fn was_restored_elsewhere(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        let Some(place) = read(disk, &self.member_dir().join(RESTORED))? else { return Ok(false) };
-        Ok(path::absolute(&self.wal_dir).map_err(at(&self.wal_dir))? != Path::new(&place))
-    }
-
-    /// Durably records that the log may grow from now on.
-    pub(super) fn set_restore_opened(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
-        set(disk, &self.member_dir().join(RESTORED), false)
+    /// Returns the number that the last restore has written into its log, if that restore has recorded one.
+    pub(crate) fn restore_id(&self, disk: &dyn Disk) -> Result<Option<u64>, RecoverError> {
+        let text = read(disk, &self.member_dir().join(RESTORE_ID))?;
+        Ok(text.and_then(|text| u64::from_str_radix(text.trim_end(), 16).ok()))
     }
 
     /// Whether the previous start had `--force-new-cluster`.
@@ -50,14 +45,19 @@ impl Recovery {
         set(disk, &self.member_dir().join(FORCED), is_forced)
     }
 
+    /// Whether the data was recovered, and the member has not served at its stored peer URL since.
+    pub fn has_pending_recovery(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
+        exists(disk, &self.member_dir().join(REMOVED_PEERS))
+    }
+
     /// Returns the peer URLs of the members that a recovery has removed, if the member has not served since.
     pub fn removed_peers(&self, disk: &dyn Disk) -> Result<Vec<String>, RecoverError> {
         let text = read(disk, &self.member_dir().join(REMOVED_PEERS))?.unwrap_or_default();
         Ok(text.lines().map(str::to_owned).collect())
     }
 
-    /// Durably records the members that a recovery has removed, so that the next start can ask them whether they still
-    /// have a quorum. A repeated recovery removes no member, and keeps the record of the first recovery.
+    /// Durably records a recovery and the members that it has removed, so that the next start can ask them whether they
+    /// still have a quorum. A repeated recovery removes no member, and keeps the record of the first recovery.
     pub fn save_removed_peers(
         &self,
         disk: &dyn Disk,
@@ -65,10 +65,10 @@ impl Recovery {
     ) -> Result<(), RecoverError> {
         let urls: Vec<&str> =
             removed.iter().flat_map(|member| &member.peer_urls).map(String::as_str).collect();
-        if urls.is_empty() {
-            return Ok(());
-        }
         let path = self.member_dir().join(REMOVED_PEERS);
+        if urls.is_empty() {
+            return set(disk, &path, true);
+        }
         replace(disk, &path, Some(&(urls.join("\n") + "\n"))).map_err(at(&path))
     }
 }

@@ -3,7 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
+use etch_api::pb::raftpb::Entry;
 use etch_disk::fs::Disk;
+use etch_disk::wal::{self, RecordKind};
+use etch_state::offline;
+use prost::Message as _;
 
 use super::{RecoverError, Recovery};
 use crate::restore::parent;
@@ -36,13 +40,9 @@ impl Recovery {
     ) -> Result<(), RecoverError> {
         let is_ours = |dir: &PathBuf| {
             let other = Self::new(dir.join("member/wal"), dir.join("member/snap"));
-            // Debian's etcd starts once when it is installed, and leaves an unused directory.
-            let is_used = || {
-                other.inspect_database(disk).is_ok_and(|stored| stored.revision > 1)
-                    || other.root_hash(disk).is_ok_and(|hash| hash.is_some())
-            };
             let is_own = |url: &str| match url {
-                DEFAULT_ADDRESS => is_used(),
+                // Debian's etcd starts once when it is installed, and leaves an unused directory.
+                DEFAULT_ADDRESS => other.is_used(disk),
                 _ => peer_urls.iter().any(|own| [url, DEFAULT_ADDRESS].contains(&address(own))),
             };
             other.own_urls(disk).iter().any(|url| is_own(address(url)))
@@ -55,6 +55,22 @@ impl Recovery {
             dir = dir.display(),
             found = found.display(),
         )))
+    }
+
+    /// Whether the database or the log shows that a client has written keys, leases or users.
+    fn is_used(&self, disk: &dyn Disk) -> bool {
+        let log_has_write = || {
+            let mut found = false;
+            // Lossy: a damaged part of the log is no evidence.
+            let _ = wal::valid_records(disk, &self.wal_dir, 0, |_, kind, data| {
+                found |= kind == RecordKind::Entry
+                    && Entry::decode(data).is_ok_and(|entry| offline::is_write(&entry));
+            });
+            found
+        };
+        self.inspect_database(disk).is_ok_and(|stored| stored.revision > 1)
+            || self.root_hash(disk).is_ok_and(|hash| hash.is_some())
+            || log_has_write()
     }
 
     /// Returns the stored peer URLs of the directory's member. If the WAL is elsewhere, the member's id is unknown, and

@@ -31,7 +31,6 @@ impl Recovery {
     ) -> Result<Recovered, RecoverError> {
         let at = self.log_start(disk, state.index())?;
         self.check_log_knows_restore(disk.as_ref(), at.index(), state.index())?;
-        self.set_restore_opened(disk.as_ref())?;
         // Opening syncs the WAL, so it comes before the rename: the member cannot start on the leader's database
         // without a durable record of its snapshot.
         let mut loader = Loader::new(state.index(), self.memory);

@@ -12,7 +12,7 @@ use etch_disk::snap::DATABASE;
 use etch_disk::wal;
 use etch_state::offline;
 
-use super::TERM;
+use super::{RestoreId, TERM};
 use crate::{RecoverError, Recovery};
 
 impl Recovery {
@@ -50,14 +50,13 @@ impl Recovery {
             name.starts_with(&format!("{TERM:016x}-"))
                 && Path::new(name).extension().is_some_and(|it| it == "snap")
         };
-        // The log of a restore records the restore's snapshot.
-        let lacks_snapshot = log_start == 0 && names.iter().any(is_of_restore);
-        // The log of an earlier restore has the same snapshot, but a member has added to that log. etcd does not delete
-        // the marker, so the marker counts only while the database is unchanged.
-        let was_used = self.was_restored_elsewhere(disk)?
-            && names.contains(&format!("{TERM:016x}-{applied:016x}.snap"))
-            && matches!(unused_restore(disk, &self.wal_dir), Ok(None));
-        if !lacks_snapshot && !was_used {
+        if !names.iter().any(is_of_restore) {
+            return Ok(());
+        }
+        // The log of any restore records the restore's snapshot. The log of an earlier restore has the same snapshot, so
+        // only the ID tells them apart.
+        let ids = self.restore_id(disk)?.zip(self.log_metadata::<RestoreId>(disk));
+        if log_start > 0 && ids.is_none_or(|(id, of_log)| of_log.id == Some(id)) {
             return Ok(());
         }
         Err(RecoverError::Refused(format!(
@@ -84,7 +83,7 @@ impl Recovery {
 /// What tells the log of one restore from other logs.
 #[derive(PartialEq, Eq)]
 struct RestoredLog {
-    /// The IDs of the member and its cluster.
+    /// The IDs of the member, its cluster and the restore.
     metadata: Bytes,
     /// The index of the raft snapshot with which the log ends.
     index: u64,

@@ -25,8 +25,16 @@ use prost::Message as _;
 
 /// The term in which a new cluster's log begins.
 const TERM: u64 = 1;
-/// A file in `member` with the path of a restore's log, if that is in another place. It exists until etch opens the log.
-pub(crate) const RESTORED: &str = "restored";
+/// A file in `member` with the [`RestoreId`] of the restore that has built the directory, in hex.
+pub(crate) const RESTORE_ID: &str = "restore-id";
+
+/// A field of a log's metadata that tells two restores apart, although they have the same IDs and
+/// indexes. etcd ignores the field, and copies it into each new segment.
+#[derive(prost::Message)]
+struct RestoreId {
+    #[prost(fixed64, optional, tag = "1000")]
+    id: Option<u64>,
+}
 
 /// A member's directory that is being built.
 pub struct NewDirectory<'a> {
@@ -66,11 +74,15 @@ impl NewDirectory<'_> {
 
     /// Writes the log of the new cluster: the addition of each member, all committed, and a raft snapshot after them.
     /// So a member that joins later gets the database, whose content the log lacks.
+    ///
+    /// `restore_id` is a random number, with which a start recognizes this log. The caller needs none if
+    /// it is the server, which knows its `--wal-dir`.
     pub fn write_log(
         &self,
         disk: &Arc<dyn Disk>,
         dir: &Path,
         options: wal::Options,
+        restore_id: Option<u64>,
     ) -> io::Result<()> {
         let mut members: Vec<&Member> = self.members.iter().collect();
         members.sort_by_key(|m| m.id);
@@ -86,7 +98,8 @@ impl NewDirectory<'_> {
             .save(&Snapshot::of(commit, TERM, conf_state.clone(), data))
             .map_err(io::Error::other)?;
 
-        let metadata = Metadata::of(self.us, cluster_id(self.members)).encode_to_vec();
+        let mut metadata = Metadata::of(self.us, cluster_id(self.members)).encode_to_vec();
+        metadata.extend(RestoreId { id: restore_id }.encode_to_vec());
         disk.create_dir_all(parent(dir))?;
         let write = || {
             let mut wal = Wal::create(Arc::clone(disk), dir, &metadata, options)?;
@@ -96,9 +109,9 @@ impl NewDirectory<'_> {
             wal.close()
         };
         write().map_err(io::Error::other)?;
-        if !dir.starts_with(self.work) {
-            let marker = disk.open(&self.work.join(RESTORED), Open::Create)?;
-            marker.write_at(path::absolute(dir)?.as_os_str().as_encoded_bytes(), 0)?;
+        if let Some(id) = restore_id {
+            let marker = disk.open(&self.work.join(RESTORE_ID), Open::Create)?;
+            marker.write_at(format!("{id:016x}\n").as_bytes(), 0)?;
             marker.sync()?;
         }
         sync_parents(disk.as_ref(), dir)
