@@ -276,8 +276,8 @@ impl Shared {
         self.lock().outage.clone()
     }
 
-    /// Records the result of the uploader's last step. `None` ends an outage.
-    pub(crate) fn set_error(&self, error: Option<Error>, now_ms: u64) {
+    /// Records why the member cannot upload. `None` ends an outage.
+    pub fn set_error(&self, error: Option<Error>, now_ms: u64) {
         let outage = &mut self.lock().outage;
         let since_ms = outage.as_ref().map_or(now_ms, |outage| outage.since_ms);
         *outage = error.map(|error| Outage { since_ms, error });

@@ -32,3 +32,4 @@ pub mod thread_group;
 pub mod threads;
 
 pub use member::{CALL, Member};
+pub use report::may_run_at;

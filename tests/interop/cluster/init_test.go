@@ -5,6 +5,8 @@ package cluster
 
 import (
 	"errors"
+	"fmt"
+	"os"
 	"strings"
 	"syscall"
 	"testing"
@@ -75,6 +77,35 @@ func TestRestoreAtOtherAddressesNeedsConfirmation(t *testing.T) {
 	}
 	foundAgain(standby, t, "--from-archive")
 	harness.ReadsValue(t, standby.Client(t), "key", "standby")
+}
+
+// A recovered copy has the IDs of production, so the archive would take it for the same cluster.
+func TestRecoveredCopyArchivesOnlyAfterAMemberUpdate(t *testing.T) {
+	t.Parallel()
+	a := harness.ArchiveInDirectory(t)
+	production := harness.NewCluster(t, []string{"etch"}, "--archive-interval=50ms")
+	original := production.Members[0]
+	original.Env = a.Variables()
+	production.Start(t)
+	archived := harness.PutValue(t, production.Client(t), "key", "production")
+	a.Reaches(t, archived)
+	original.Stop(t, syscall.SIGTERM)
+
+	moved := harness.NewCluster(t, []string{"etch"}, "--archive-interval=50ms", "--force-new-cluster")
+	s := moved.Members[0]
+	s.Env = a.Variables()
+	harness.Fine(t, os.CopyFS(s.Dir, os.DirFS(original.Dir)))
+	moved.Start(t)
+	client := moved.Client(t)
+	written := harness.PutValue(t, client, "key", "copy")
+	update := fmt.Sprintf("member update %x --peer-urls %s", moved.ID(t, 0), moved.Peers[0])
+	statusWith(t, "--peer-url="+moved.Peers[0]).mentions(t, "the member cannot archive", update)
+	if index := s.MetricSum(t, "etch_archive_index"); index != 0 {
+		t.Errorf("the copy has archived up to index %v", index)
+	}
+
+	harness.NewOperator(t, s.OwnEndpoint()).Once(update, harness.Succeeds)
+	a.Reaches(t, written)
 }
 
 func TestAdviceForAClusterWithoutAutoJoin(t *testing.T) {

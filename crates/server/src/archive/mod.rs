@@ -11,14 +11,14 @@ use std::thread::{self, Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use etch_archive::{Archive, Maintainer, Member as _, Operation, Settings, Uploader};
+use etch_archive::{Archive, Error, Maintainer, Member as _, Operation, Settings, Uploader};
 use etch_archive_store::{Access, Cancel};
 use etch_cluster::health;
 use etch_config::Config;
 use etch_disk::fs::RealDisk;
-use etch_member::start;
+use etch_member::{may_run_at, start};
 use etch_os::{log_error, log_info};
-use etch_raft_node::MemoryShares;
+use etch_raft_node::{MemoryShares, Recovery};
 
 use self::source::MemberHandle;
 use crate::shared::Shared;
@@ -52,6 +52,8 @@ struct Context {
     settings: Settings,
     progress: Arc<etch_archive::Shared>,
     memory_limit: u64,
+    /// Whether the member has started on recovered data that may be a copy.
+    was_recovered: bool,
     is_finishing: AtomicBool,
     cancel: Cancel,
 }
@@ -70,10 +72,12 @@ impl Archiver {
         }
         let member = &server.member;
         let progress = Arc::<etch_archive::Shared>::default();
+        let files = start::recovery(config, MemoryShares::UNLIMITED)?;
         let context = Arc::new(Context {
+            was_recovered: files.has_pending_recovery(&RealDisk::new())?,
             server: Arc::downgrade(server),
             access: Access::new(&config.archive.store)?,
-            settings: settings(config, server)?,
+            settings: settings(config, server, files),
             progress: Arc::clone(&progress),
             memory_limit: config.memory_limit,
             is_finishing: AtomicBool::new(false),
@@ -160,14 +164,40 @@ impl Context {
     /// Opens the archive once the member has published its attributes, since that log entry
     /// identifies the member's history. Returns `None` if the archiver stops first.
     fn open(&self) -> anyhow::Result<Option<Archive>> {
-        let is_published = |server: Arc<Shared>| server.member.lifecycle.progress().is_published;
-        while !self.server.upgrade().is_some_and(is_published) {
+        let may_write = |server: Arc<Shared>| {
+            server.member.lifecycle.progress().is_published && !self.is_held_back(&server)
+        };
+        while !self.server.upgrade().is_some_and(may_write) {
             if self.cancel.is_canceled() || self.is_finishing.load(Ordering::Acquire) {
                 return Ok(None);
             }
             thread::park_timeout(MARK_INTERVAL);
         }
         self.access.open(&self.cancel).map(Some)
+    }
+
+    /// Whether the member runs on recovered data of another address, which the vitals then report. Such a
+    /// practice copy would become the latest backup of the real cluster.
+    fn is_held_back(&self, server: &Shared) -> bool {
+        let (member, config) = (&server.member, &server.role.process().config);
+        let us = member.members().get(member.identity.member).cloned().unwrap_or_default();
+        if !self.was_recovered || may_run_at(config, &us.peer_urls) {
+            return false;
+        }
+        let own: Vec<String> =
+            config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();
+        let why = format!(
+            "its recovered data is of a member at another address ({}). For a practice copy, set --archive-read-only. \
+             If the member has moved, confirm that with `etchctl member update {:x} --peer-urls {}`",
+            us.peer_urls.join(","),
+            us.id,
+            own.join(",")
+        );
+        if self.progress.outage().is_none() {
+            log_error!(member.log, "the member does not write to the archive", "error" => why.as_str());
+        }
+        self.progress.set_error(Some(Error::Refused(why)), member.clock.now_ms());
+        true
     }
 }
 
@@ -199,10 +229,9 @@ fn maintain(context: &Context, source: &MemberHandle<'_>) -> anyhow::Result<()> 
     Ok(())
 }
 
-fn settings(config: &Config, server: &Shared) -> anyhow::Result<Settings> {
+fn settings(config: &Config, server: &Shared, files: Recovery) -> Settings {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let files = start::recovery(config, MemoryShares::UNLIMITED)?;
-    Ok(Settings {
+    Settings {
         identity: server.member.identity,
         url: config.archive.store.url.clone(),
         disk: Arc::new(RealDisk::without_flush().piecewise()),
@@ -216,7 +245,7 @@ fn settings(config: &Config, server: &Shared) -> anyhow::Result<Settings> {
         is_retention_given: config.given.contains("archive-retention"),
         verify_interval_ms: ms(config.archive.verify_interval),
         is_single_writer: config.archive.store.is_single_writer,
-    })
+    }
 }
 
 fn add_gauges(server: &Arc<Shared>, progress: Arc<etch_archive::Shared>) {
