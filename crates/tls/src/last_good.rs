@@ -21,6 +21,12 @@ impl<T> Default for LastGood<T> {
 }
 
 impl<T: Clone> LastGood<T> {
+    /// Returns the error message of the last read, if an older value is in use.
+    pub fn failure(&self) -> Option<String> {
+        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        (!state.why.is_empty()).then(|| state.why.clone())
+    }
+
     /// Returns the newly read value, or the last valid value if `read` is an error. Returns the error only if there has
     /// never been a valid value. When falling back, calls `tell` with the error message, unless the previous read
     /// failed with the same message.

@@ -18,11 +18,7 @@ func TestAutoJoinWhileTheCertificateIsReplaced(t *testing.T) {
 	papers.Trust(t, ca)
 	c := harness.NewSecureCluster(t, []string{"etch", "etch"}, func(int) []string { return nil })
 	c.Access.TLS = ca.TLSConfig(t, old)
-	c.Args = slices.Concat(ca.Mutual(old), papers.Flags(), []string{
-		"--peer-cert-allowed-cn=old,next",
-		// The calls to the client ports would otherwise use the same files, and wait until those fit again.
-		"--auto-join-cert=" + old.Cert, "--auto-join-key=" + old.Key,
-	})
+	c.Args = slices.Concat(ca.Mutual(old), papers.Flags(), []string{"--peer-cert-allowed-cn=old,next"})
 	c.RelaunchAll(t, c.Places()...)
 
 	harness.Replace(t, papers.Key, next.Key)

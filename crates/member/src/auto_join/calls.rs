@@ -249,10 +249,7 @@ impl Calls {
             // round.
             .max_unary_retries(2);
         if voter.client_urls.iter().any(|url| Url::parse(url).is_ok_and(|url| url.is_tls())) {
-            let tls = &self.credentials.tls;
-            // A new client checks the result of the last read, which may be an outdated error.
-            tls.reload().await?;
-            config = config.tls(tls.clone());
+            config = config.tls(self.credentials.tls.settings.clone());
         }
         if let Some(password) = password {
             config = config.user("root", password);

@@ -1,10 +1,10 @@
 //! The password and the certificates with which a process joins a cluster or follows a source.
 //! Background threads read the files, because the callers also serve ports.
 
-use anyhow::anyhow;
-use etch_client::Tls;
 use etch_config::Config;
 use etch_tls::Reloader;
+
+use super::CallerTls;
 
 /// The contents of the files with the password and the certificates. A file that cannot be read has none.
 pub type CredentialFiles = [Option<Vec<u8>>; 6];
@@ -12,17 +12,16 @@ pub type CredentialFiles = [Option<Vec<u8>>; 6];
 /// The credentials of the `--auto-join-*` flags. While a file hangs, its last contents are used.
 pub struct Credentials {
     password: Reloader<Result<Option<String>, String>>,
-    /// The settings for the client ports of the voters.
-    pub(super) tls: Tls,
+    pub(super) tls: CallerTls,
     files: Reloader<CredentialFiles>,
 }
 
 impl Credentials {
-    /// Reads the files for the first time.
+    /// Reads the password file for the first time.
     ///
     /// # Errors
-    /// A certificate or key cannot be used, or a thread cannot be started.
-    pub fn new(config: &Config) -> anyhow::Result<Self> {
+    /// A thread cannot be started.
+    pub fn new(config: &Config, tls: CallerTls) -> anyhow::Result<Self> {
         let flags = &config.auto_join;
         let password = if flags.password_file.is_empty() {
             Reloader::constant(Ok(None))
@@ -33,7 +32,7 @@ impl Credentials {
         };
         let files = Reloader::constant(CredentialFiles::default());
         if !config.mode().joins_by_itself() {
-            return Ok(Self { password, tls: Tls::new(), files });
+            return Ok(Self { password, tls, files });
         }
         let paths = [
             &flags.password_file,
@@ -47,7 +46,7 @@ impl Credentials {
         let has_files = paths.iter().any(|path| !path.is_empty());
         let read = move || paths.each_ref().map(|path| etch_tls::read_file(path.as_ref()).ok());
         let files = if has_files { Reloader::start(read(), None, read)? } else { files };
-        Ok(Self { password, tls: tls(config)?, files })
+        Ok(Self { password, tls, files })
     }
 
     /// Returns root's password, if there is a password file.
@@ -65,27 +64,7 @@ impl Credentials {
 
     /// Checks that the files can be used now, as a process that restarts must use them.
     pub(super) async fn check(&self) -> anyhow::Result<()> {
-        if self.tls != Tls::new() {
-            self.tls.reload().await.map_err(invalid_tls)?;
-        }
+        self.tls.check().await?;
         self.password().await.map(drop)
     }
-}
-
-fn tls(config: &Config) -> anyhow::Result<Tls> {
-    let flags = &config.auto_join;
-    let mut tls = Tls::new();
-    if !flags.cert.is_empty() {
-        tls = tls.identity_files(&flags.cert, &flags.key);
-    }
-    if !flags.cacert.is_empty() {
-        tls = tls.ca_file(&flags.cacert);
-    } else if config.client_tls.is_self_signed() {
-        tls = tls.dangerously_skip_verify();
-    }
-    if tls == Tls::new() { Ok(tls) } else { tls.in_background(Tls::load).map_err(invalid_tls) }
-}
-
-fn invalid_tls(why: etch_client::Error) -> anyhow::Error {
-    anyhow!("TLS for member calls: {why}")
 }

@@ -5,6 +5,7 @@ mod calls;
 mod credentials;
 mod failure;
 mod probe;
+mod tls;
 
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_cluster::MemberStatus;
@@ -12,6 +13,7 @@ use etch_cluster::MemberStatus;
 pub use self::calls::Calls;
 pub use self::credentials::{CredentialFiles, Credentials};
 pub use self::probe::{Probers, probe};
+pub use self::tls::CallerTls;
 use crate::Member;
 
 /// The status of a running member. It waits for no disk and no other member.

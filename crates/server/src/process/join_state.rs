@@ -146,7 +146,7 @@ impl JoinState {
         let _ = std::fs::remove_file(&upload_path);
         let (requests, queue) = mpsc::channel(1);
         let state = Self {
-            credentials: Arc::new(Credentials::new(config)?),
+            credentials: Arc::new(Credentials::new(config, process.tls.caller.clone())?),
             upload_path: Arc::new(tokio::sync::Mutex::new(upload_path)),
             #[cfg(feature = "archive")]
             archive_reader: Arc::default(),

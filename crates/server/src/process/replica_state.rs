@@ -56,7 +56,7 @@ pub struct ReplicaProgress {
 impl ReplicaState {
     /// Creates the state and reads the password file.
     pub fn new(process: Arc<Process>) -> anyhow::Result<Arc<Self>> {
-        let credentials = Credentials::new(&process.config)?;
+        let credentials = Credentials::new(&process.config, process.tls.caller.clone())?;
         let (copies, lag, current) = Default::default();
         Ok(Arc::new(Self { process, credentials, copies, lag, current }))
     }

@@ -3,9 +3,6 @@
 //! The files are loaded once, at the start of the process, where an unusable file is an error. From
 //! then on they are reloaded when they change, and the last usable contents stay in use. So a member
 //! can start while its key and its certificate are being replaced.
-//!
-//! The calls of auto-join to the client ports of other members use the Rust client, which reads its
-//! own copy of the files. Those calls are repeated until the files are usable.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,6 +10,7 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use etch_config::tls::{event_logger, options, peer_options, warn_of_checks};
 use etch_config::{Config, Tls, Url};
+use etch_member::auto_join::CallerTls;
 use etch_member::peers::{MemberDialer, dialer};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
@@ -26,6 +24,8 @@ pub struct TlsFiles {
     pub peer: Option<Arc<Acceptor>>,
     /// Opens the connections to other members.
     pub dialer: Arc<MemberDialer>,
+    /// The certificates for the calls of auto-join to the client ports of other members.
+    pub caller: CallerTls,
     /// Whether the operator has declared that no user has a certificate that the peer port accepts,
     /// with a list of allowed names or with `--replica-feed=any-peer`.
     pub trusts_all_peers: bool,
@@ -57,6 +57,7 @@ impl TlsFiles {
             peer: peer.filter(|_| config.listen_peer_urls.iter().any(Url::is_tls)),
             client: side("client", &config.client_tls, of_clients, &client, is_used, config, log)?,
             dialer,
+            caller: CallerTls::load(config, log)?,
             trusts_all_peers: checks_names || config.replica_feed == "any-peer",
         })
     }
