@@ -44,14 +44,10 @@ impl Client {
         self.at(endpoint.as_ref(), Method::Top, etchpb::TopRequest {}).await
     }
 
-    /// The status of all members as `endpoint` or any endpoint sees it, for `etchctl cluster status`.
-    /// It may change in any release.
+    /// The status of all members as `endpoint` sees it, for `etchctl cluster status`. It may change in
+    /// any release.
     #[doc(hidden)]
-    pub async fn survey(&self, endpoint: Option<&str>) -> Result<etchpb::SurveyResponse> {
-        let request = etchpb::SurveyRequest {};
-        match endpoint {
-            Some(endpoint) => self.at(endpoint, Method::Survey, request).await,
-            None => self.core.call(&self.options, Method::Survey, request).await,
-        }
+    pub async fn survey(&self, endpoint: &str) -> Result<etchpb::SurveyResponse> {
+        self.at(endpoint, Method::Survey, etchpb::SurveyRequest {}).await
     }
 }

@@ -190,6 +190,11 @@ impl Parts {
         connect(config, self.dial).await
     }
 
+    /// Whether the clients log in with a password.
+    pub fn has_password(&self) -> bool {
+        !self.config.password.is_empty()
+    }
+
     /// A client for all endpoints that logs in as root, whatever `--user` says.
     pub async fn root_client(&self, password: &str) -> etch_client::Result<Client> {
         connect(self.config.clone().user("root", password), self.dial).await

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/x509"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -60,6 +61,18 @@ func (status statusOutput) shows(t *testing.T, parts ...string) {
 	if err != nil {
 		t.Fatalf("waiting for %q: %v", parts, err)
 	}
+}
+
+// mentions waits until the output has all of these parts.
+func (status statusOutput) mentions(t *testing.T, parts ...string) {
+	t.Helper()
+	harness.Until(t, fmt.Sprintf("the status has %q", parts), func() error {
+		out := status()
+		if slices.ContainsFunc(parts, func(part string) bool { return !strings.Contains(out, part) }) {
+			return errors.New(out)
+		}
+		return nil
+	})
 }
 
 // keepCalling repeats a call in the background until the test ends, or until the returned function is called.
@@ -141,6 +154,16 @@ func TestStatusThroughTheClientPorts(t *testing.T) {
 	statusWith(t, endpoint, "--user=root:r").shows(t, "problem : The space quota is full", "etchctl usage", "clears itself")
 }
 
+// A gRPC proxy lists only itself as a member, without a peer URL.
+func TestStatusThroughTheGrpcProxy(t *testing.T) {
+	t.Parallel()
+	c := harness.RunCluster(t, []string{"etch", "etch"})
+	proxy := harness.StartGrpcProxy(t, "--endpoints="+c.Endpoints()[0])
+	if out := harness.ClusterPrints(t, c, 0, "leader", "status", "--endpoints="+proxy.Addr); strings.Count(out, " etch ") != 2 {
+		t.Error(out)
+	}
+}
+
 // A member without a leader cannot tell whether the others are down, or whether it is cut off.
 func TestStatusOfAMemberWithoutALeaderSaysWhoseViewItIs(t *testing.T) {
 	if !harness.HasOwnNames(t) {
@@ -196,6 +219,7 @@ func TestIncidents(t *testing.T) {
 	// These run before the others, because members ignore their probes while the machine is overloaded.
 	t.Run("link/loss", linkLosesPackets)
 	t.Run("link/distance", linksAreLong)
+	t.Run("link/cut", linkIsCut)
 }
 
 func slowSyncs(delay time.Duration, places []int, parts ...string) func(*testing.T) {
@@ -313,6 +337,18 @@ func linkLosesPackets(t *testing.T) {
 	status.shows(t, "warning", "is slow or loses packets", members[1].address.String(), members[2].address.String())
 	n.connect(members[1], 0, 0, members[2])
 	status.shows(t)
+}
+
+// Each end of the link takes the other end for silent, but the third member reaches both.
+func linkIsCut(t *testing.T) {
+	n, members, _ := startLinked(t, 0)
+	status := statusOutput(func() string {
+		out, _ := members[0].run("", harness.Programs["etch"], "ctl", "cluster", "status", "-w", "json", endpointsFlag(members[1], members[2], members[0]))
+		return out
+	})
+	n.connect(members[1], 0, 1, members[2])
+	status.mentions(t, "has no connection with")
+	status.neverShows(t, "no answer", 10*time.Second)
 }
 
 func linksAreLong(t *testing.T) {

@@ -10,6 +10,7 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use etch_cli::columns::visible;
 use etch_cli::{Failure, Matches};
+use etch_client::Error;
 use etch_cluster::{
     ARCHIVE_PATH, ArchiveEnd, List, Mode, ProbeResult, ReasonKind, Roster, STATUS_PATH, Status,
     Survey,
@@ -38,6 +39,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for asking a member about the archive. It is longer than the member's own timeout
 /// for the archive's store.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The advice after a login has timed out.
+const SLOW_LOGIN: &str = "A login with a password is a write, so the cluster probably has no quorum or slow disks. \
+    Use root's certificate, or run this command on a member";
 
 /// A client for the peer ports of one cluster.
 pub struct Peers {
@@ -88,9 +93,6 @@ impl Peers {
             },
             given => (given.iter().map(|url| seed(url, scheme)).collect::<Result<_, _>>()?, None),
         };
-        if seeds.is_empty() {
-            return Err(bad_args("--endpoints name no host: give --peer-url"));
-        }
         let client = Client::new(Arc::new(TlsDialer(connector)));
         Ok(Self { parts, client, endpoints, seeds, aliases: RefCell::default() })
     }
@@ -101,6 +103,11 @@ impl Peers {
     /// # Errors
     /// Fails if no member answers at any seed URL.
     pub fn survey(&self) -> Result<Survey, Attempt> {
+        // A gRPC proxy lists no peer URLs, and a Unix socket has no host.
+        if self.seeds.is_empty() {
+            let failure = bad_args("--endpoints lead to no peer URL: give --peer-url");
+            return Err(Attempt::new(failure, false));
+        }
         self.parts.runtime.block_on(async {
             let first = join_all(self.seeds.iter().map(|url| self.try_probe(url))).await;
             check_any_answers(&first)?;
@@ -145,13 +152,16 @@ impl Peers {
         })
     }
 
-    /// Asks the member at `endpoint`, or any member at `--endpoints`, for its own survey. That needs
-    /// root's permissions. Returns `None` with `--peer-url`.
-    pub async fn survey_of(&self, endpoint: Option<&str>) -> Option<anyhow::Result<Survey>> {
-        let failed = |error: &etch_client::Error| anyhow!(fail::at("--endpoints", error));
+    /// Asks the member at `endpoint` for its own survey. That needs root's permissions. Returns `None`
+    /// with `--peer-url`.
+    pub async fn survey_of(&self, endpoint: &str) -> Option<anyhow::Result<Survey>> {
+        let failed = |error: &Error| anyhow!(fail::at("--endpoints", error));
         let client = match self.endpoints.as_ref()? {
             // The member may wait for silent members in three rounds of probes.
             Ok(client) => client.with_timeout(self.parts.limit.saturating_mul(3)),
+            Err(error @ Error::Deadline { sent: true }) if self.parts.has_password() => {
+                return Some(Err(anyhow!("{}. {SLOW_LOGIN}", failed(error))));
+            }
             Err(error) => return Some(Err(failed(error))),
         };
         let response = client.survey(endpoint).await.map_err(|error| failed(&error));

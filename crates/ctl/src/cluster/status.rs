@@ -1,6 +1,7 @@
 //! `cluster status`: joins a survey of the peer ports, and the answers of etcd's client ports, into
 //! one report.
 
+use std::cmp::min_by_key;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -9,6 +10,7 @@ use etch_cluster::health::{Finding, Level, View};
 use etch_cluster::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, judge};
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::time::timeout;
 
 use super::peers::Peers;
 use crate::display::cluster_status::Report;
@@ -20,6 +22,8 @@ use crate::wait::Attempt;
 /// start or a change of users.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the command waits for another endpoint's survey, if it has a survey with a leader and silent members.
+const BETTER_SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the `cluster status` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
@@ -58,7 +62,7 @@ pub fn report_once(
 /// It comes with a note that says so.
 fn take_survey(peers: &Peers) -> Result<(Survey, Option<Finding>), Failure> {
     let runtime = &peers.parts.runtime;
-    let of_member = match runtime.block_on(peers.survey_of(None)) {
+    let of_member = match runtime.block_on(best_survey(peers)) {
         Some(Ok(survey)) if has_leader(&survey) => return Ok((survey, None)),
         other => other,
     };
@@ -67,10 +71,7 @@ fn take_survey(peers: &Peers) -> Result<(Survey, Option<Finding>), Failure> {
             runtime.block_on(peers.add_observers(&mut survey));
             Ok((survey, None))
         }
-        (Err(_), Some(Ok(survey))) => Ok(match runtime.block_on(survey_with_leader(peers)) {
-            Some(survey) => (survey, None),
-            None => (survey, Some(one_sided_view())),
-        }),
+        (Err(_), Some(Ok(survey))) => Ok((survey, Some(one_sided_view()))),
         (Err(failure), Some(Err(why))) => {
             let cause = format!(
                 "{}. The client ports, which need root, have failed too: {why}",
@@ -86,19 +87,27 @@ fn has_leader(survey: &Survey) -> bool {
     View::new(survey, &Evidence::default()).leader.is_some_and(|id| id != 0)
 }
 
-/// Asks all endpoints, and returns the first survey that has a leader.
-async fn survey_with_leader(peers: &Peers) -> Option<Survey> {
-    let endpoints = peers.parts.endpoints();
-    let mut surveys: FuturesUnordered<_> =
-        endpoints.iter().map(|endpoint| peers.survey_of(Some(endpoint.as_str()))).collect();
-    while let Some(answer) = surveys.next().await {
-        if let Some(Ok(survey)) = answer
-            && has_leader(&survey)
-        {
-            return Some(survey);
+/// Asks all endpoints for their surveys. Prefers a survey with a leader, and then the survey with the
+/// fewest silent members, because a member that only one other member cannot reach is not down.
+async fn best_survey(peers: &Peers) -> Option<anyhow::Result<Survey>> {
+    let flaws = |survey: &anyhow::Result<Survey>| match survey {
+        Ok(survey) => {
+            let silent = survey.answers.values().filter(|it| matches!(it, ProbeResult::Silent(_)));
+            (!has_leader(survey), silent.count())
         }
+        Err(_) => (true, usize::MAX),
+    };
+    let endpoints = peers.parts.endpoints().iter();
+    let mut surveys: FuturesUnordered<_> = endpoints.map(|url| peers.survey_of(url)).collect();
+    let mut best = surveys.next().await??;
+    while flaws(&best) != (false, 0) {
+        // Once a member with a leader has answered, an endpoint that hangs must not delay the result for long.
+        let (lacks_leader, _) = flaws(&best);
+        let patience = if lacks_leader { Duration::MAX } else { BETTER_SURVEY_TIMEOUT };
+        let Ok(Some(Some(next))) = timeout(patience, surveys.next()).await else { break };
+        best = min_by_key(best, next, flaws);
     }
-    None
+    Some(best)
 }
 
 fn one_sided_view() -> Finding {
