@@ -23,8 +23,6 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const WINDOW: usize = 6;
 /// The number of buckets of the sync histogram that count as fast: those up to 512 ms.
 const FAST_BUCKETS: usize = 10;
-/// The number of periods of a CPU limit in an interval, with the usual period of 100 ms.
-const PERIODS_PER_INTERVAL: u64 = INTERVAL.as_millis() as u64 / 100;
 /// The shortest delay that a lost packet causes: TCP's minimum retransmission timeout.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 /// A link is slow if this many of the last minute's 15 probes were delayed.
@@ -48,21 +46,22 @@ fn run(shared: &Shared, wal: &Path) {
     let member = &shared.member;
     let process = shared.role.process();
     let (mut throttling, mut syncs) = (Throttling::default(), Syncs::default());
-    let mut overloaded_at: Option<Instant> = None;
+    let mut lacked_cpu_at: Option<Instant> = None;
     loop {
-        if fs::read_to_string("/proc/pressure/cpu").is_ok_and(|text| is_overloaded(&text)) {
-            overloaded_at = Some(Instant::now());
-        }
-        // On an overloaded machine, a probe waits for a CPU, and says nothing about the network.
-        let trusts_probes = overloaded_at.is_none_or(|at| at.elapsed() > PROBED_TIME);
         // Read the list each time, because a process can be moved to another cgroup.
         let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let resources = Resources {
+        let mut resources = Resources {
             volumes: volumes([("data", &member.snap_dir), ("wal", wal)]),
             throttled_percent: throttling.measure(Path::new(cgroup::ROOT), &cgroups),
             slow_sync_ms: syncs.measure(&member.metrics.disk.wal_fsync),
-            slow_links: if trusts_probes { slow_links(member) } else { Vec::new() },
+            slow_links: slow_links(member),
+            has_lacked_cpu: false,
         };
+        let pressure = fs::read_to_string("/proc/pressure/cpu").unwrap_or_default();
+        if resources.is_throttled() || is_overloaded(&pressure) {
+            lacked_cpu_at = Some(Instant::now());
+        }
+        resources.has_lacked_cpu = lacked_cpu_at.is_some_and(|at| at.elapsed() <= PROBED_TIME);
         process.current().resources = resources;
         if member.lifecycle.wait(INTERVAL, |progress| progress.is_halted).is_halted {
             process.current().resources = Resources::default();
@@ -116,12 +115,21 @@ impl Throttling {
         let percents = self.counts.iter().filter_map(|(dir, (periods, throttled))| {
             let (old_periods, old_throttled) = before.get(dir)?;
             // The kernel counts no period while the cgroup is idle.
-            let periods = periods.saturating_sub(*old_periods).max(PERIODS_PER_INTERVAL);
+            let periods = periods.saturating_sub(*old_periods).max(periods_per_interval(dir)?);
             Some(throttled.saturating_sub(*old_throttled) * 100 / periods)
         });
         slide(&mut self.window, percents.max().unwrap_or(0));
         self.window.iter().sum::<u64>() / WINDOW as u64
     }
+}
+
+/// Returns how many periods of the CPU limit of the cgroup `dir` fit into an interval.
+fn periods_per_interval(dir: &Path) -> Option<u64> {
+    // Both files end with the period in microseconds, which is at most a second.
+    let read = |name| fs::read_to_string(dir.join(name)).ok();
+    let text = read("cpu.max").or_else(|| read("cpu.cfs_period_us"))?;
+    let period: u64 = text.split_whitespace().last()?.parse().ok()?;
+    (INTERVAL.as_micros() as u64).checked_div(period).filter(|count| *count > 0)
 }
 
 /// Finds WAL syncs that keep being slow.
@@ -220,10 +228,14 @@ mod tests {
 
     #[test]
     fn throttling_counts_by_the_time_that_has_passed() {
-        for (listed, dir) in [("0::/pod/own\n", "pod"), ("3:cpu,cpuacct:/pod/own\n", "cpu/pod")] {
+        for (listed, dir, file, limit, periods) in [
+            ("0::/pod/own\n", "pod", "cpu.max", "5000 100000\n", 50),
+            ("3:cpu,cpuacct:/pod/own\n", "cpu/pod", "cpu.cfs_period_us", "500000\n", 10),
+        ] {
             let root = tempfile::tempdir().unwrap();
             let dir = root.path().join(dir);
             fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join(file), limit).unwrap();
             let (mut throttling, mut total) = (Throttling::default(), 1000);
             let mut after = |throttled: u64, intervals: usize| {
                 let interval = |_| {
@@ -235,9 +247,9 @@ mod tests {
                 (0..intervals).map(interval).collect::<Vec<_>>().pop()
             };
             assert_eq!(after(0, 1), Some(0), "earlier throttling does not count");
-            assert_eq!(after(50, 1), Some(16));
-            assert_eq!(after(50, 6), Some(100));
-            assert_eq!(after(1, 6), Some(2), "an idle process runs in few periods");
+            assert_eq!(after(periods, 1), Some(16));
+            assert_eq!(after(periods, 6), Some(100));
+            assert_eq!(after(1, 6), Some(100 / periods), "an idle process runs in few periods");
         }
     }
 }

@@ -175,6 +175,9 @@ pub struct Resources {
     /// The ID of each member to which round trips keep being slow, and their typical duration in
     /// milliseconds.
     pub slow_links: Vec<(u64, u64)>,
+    /// Whether a CPU limit or an overloaded machine has delayed the process while those round trips
+    /// were measured. Round trips from and to the process then say nothing about the network.
+    pub has_lacked_cpu: bool,
 }
 
 /// A file system on which a process stores data.

@@ -3,7 +3,7 @@
 //! One cause gives one finding. A throttled process measures slow syncs and slow round trips too, so
 //! neither is reported for that process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Judgment, Level, Resources, View, Vitals, Volume};
 use crate::{MemberStatus, enumerate, majority};
@@ -29,7 +29,8 @@ impl Resources {
         self.volumes.iter().find(|volume| volume.free < FREE_MIN)
     }
 
-    pub(super) fn is_throttled(&self) -> bool {
+    /// Whether a CPU limit stops the process for so much of the time that it is reported.
+    pub fn is_throttled(&self) -> bool {
         self.throttled_percent >= THROTTLED_PERCENT
     }
 
@@ -129,18 +130,30 @@ fn syncs(view: &View<'_>, all: &[Measured<'_>], out: &mut Judgment) {
 /// Reports each slow link once, although both ends measure it. A member with several slow links gets
 /// one finding for all of them, because its own network is the likely cause.
 fn links(view: &View<'_>, all: &[Measured<'_>], out: &mut Judgment) {
-    let is_throttled =
-        |id| all.iter().any(|one| one.member.id == id && one.vitals.resources.is_throttled());
+    let lacking_cpu =
+        |id| all.iter().find(|one| one.member.id == id && one.vitals.resources.has_lacked_cpu);
     // A member that is down has a finding of its own.
     let runs = |id| view.table.iter().any(|row| row.id == id && view.url_of(row).is_some());
     let mut slow: BTreeMap<[u64; 2], u64> = BTreeMap::new();
+    let mut unchecked = BTreeSet::new();
     for Measured { member, vitals, .. } in all {
         for &(other, ms) in &vitals.resources.slow_links {
             let ends = [member.id.min(other), member.id.max(other)];
-            if ends.iter().all(|id| runs(*id) && !is_throttled(*id)) {
+            if !ends.into_iter().all(runs) {
+                continue;
+            }
+            let lacking: Vec<_> = ends.into_iter().filter_map(lacking_cpu).collect();
+            if lacking.is_empty() {
                 slow.insert(ends, ms);
+            } else if !lacking.iter().any(|one| one.vitals.resources.is_throttled()) {
+                unchecked.extend(lacking.iter().map(|one| one.name.as_str()));
             }
         }
+    }
+    if !unchecked.is_empty() {
+        let names = Vec::from_iter(unchecked).join(", ");
+        let why = "Round trips are slow, but CPU time was short in the last minute.";
+        out.add(Level::Note, format!("Not checked on {names}: links. {why}"));
     }
     let name = |id| view.name_of(id).unwrap_or_default();
     loop {

@@ -433,6 +433,7 @@ fn throttling_explains_slow_syncs_and_links() {
         throttled_percent,
         slow_sync_ms: Some(800),
         slow_links: vec![(1, 300)],
+        has_lacked_cpu: throttled_percent > 10,
         ..Resources::default()
     };
     expect_one(
@@ -441,6 +442,19 @@ fn throttling_explains_slow_syncs_and_links() {
         short_of("c", &throttled(60)),
     );
     assert_eq!(short_of("c", &throttled(10)).1.len(), 2);
+}
+
+#[test]
+fn slow_round_trips_are_not_blamed_on_the_link_just_after_throttling() {
+    let survey = with_all(|status| {
+        vitals(status).resources = match status.name.as_str() {
+            "c" => Resources { has_lacked_cpu: true, ..Resources::default() },
+            _ => Resources { slow_links: vec![(3, 2000)], ..Resources::default() },
+        };
+    });
+    let (is_healthy, text) = said(&survey);
+    assert!(is_healthy && text.starts_with("Not checked on c: links."), "{text}");
+    assert!(!text.contains("the link to"), "{text}");
 }
 
 #[test]
