@@ -118,6 +118,16 @@ test('the keys of a lock are shown in their order, and the holder is marked', as
   await done();
 });
 
+test('a folder with one key that is named after its lease is no queue', async () => {
+  const lease = grant();
+  await server.put('svc/config', 'x');
+  ctl(`put svc/${lease} x --lease=${lease}`);
+  const { page, done } = await open('#/keys/svc/');
+  await page.getByRole('link', { name: 'config' }).waitFor();
+  assert.equal(await page.getByRole('table', { name: 'Queue' }).count(), 0);
+  await done();
+});
+
 test('Back and a reload return to the same place', async () => {
   await Promise.all(Array.from({ length: 250 }, (_, at) => server.put(`many/k${100 + at}`, 'x')));
   const { page, done } = await open('#/keys/many/');

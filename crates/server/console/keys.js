@@ -104,7 +104,8 @@ async function list(prefix, most, signal) {
 async function folder(prefix, pages, previews, signal) {
   const { rows, hasMore, total } = await list(prefix, pages * PAGE, signal);
   const kvs = rows.flatMap(({ kv }) => kv ?? []);
-  if (total <= LONGEST_QUEUE && kvs.map(queueOf).some((queue) => queue && equal(queue, prefix))) {
+  const queues = rows.map(({ kv }) => kv && queueOf(kv));
+  if (total > 0 && total <= LONGEST_QUEUE && queues.every((queue) => queue && equal(queue, prefix))) {
     const queue = await readQueue(prefix, pages * PAGE, signal);
     const note = 'These keys are named after their leases, as in a lock or an election. The oldest key is first.';
     return {
