@@ -31,7 +31,7 @@ impl Recovery {
 
     /// Returns the number that the last restore has written into its log, if that restore has recorded one.
     pub(crate) fn restore_id(&self, disk: &dyn Disk) -> Result<Option<u64>, RecoverError> {
-        let text = read(disk, &self.member_dir().join(RESTORE_ID))?;
+        let text = read(disk, &self.snap_dir.join(RESTORE_ID))?;
         Ok(text.and_then(|text| u64::from_str_radix(text.trim_end(), 16).ok()))
     }
 

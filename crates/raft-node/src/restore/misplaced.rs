@@ -50,13 +50,18 @@ impl Recovery {
             name.starts_with(&format!("{TERM:016x}-"))
                 && Path::new(name).extension().is_some_and(|it| it == "snap")
         };
-        if !names.iter().any(is_of_restore) {
-            return Ok(());
-        }
         // The log of any restore records the restore's snapshot. The log of an earlier restore has the same snapshot, so
         // only the ID tells them apart.
-        let ids = self.restore_id(disk)?.zip(self.log_metadata::<RestoreId>(disk));
-        if log_start > 0 && ids.is_none_or(|(id, of_log)| of_log.id == Some(id)) {
+        let lacks_snapshot = log_start == 0 && names.iter().any(is_of_restore);
+        let is_of_other_restore = match (self.restore_id(disk)?, self.log_metadata(disk)) {
+            (_, None) => false,
+            (Some(own), Some(RestoreId { id })) => id != Some(own),
+            // Another program has made this restore, unless the file with the ID was deleted later.
+            (None, Some(RestoreId { id })) => {
+                id.is_some() && names.contains(&format!("{TERM:016x}-{applied:016x}.snap"))
+            }
+        };
+        if !lacks_snapshot && !is_of_other_restore {
             return Ok(());
         }
         Err(RecoverError::Refused(format!(

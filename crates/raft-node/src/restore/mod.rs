@@ -25,7 +25,7 @@ use prost::Message as _;
 
 /// The term in which a new cluster's log begins.
 const TERM: u64 = 1;
-/// A file in `member` with the [`RestoreId`] of the restore that has built the directory, in hex.
+/// A file beside the database with the [`RestoreId`] of the restore that has built the directory, in hex.
 pub(crate) const RESTORE_ID: &str = "restore-id";
 
 /// A field of a log's metadata that tells two restores apart, although they have the same IDs and
@@ -110,9 +110,10 @@ impl NewDirectory<'_> {
         };
         write().map_err(io::Error::other)?;
         if let Some(id) = restore_id {
-            let marker = disk.open(&self.work.join(RESTORE_ID), Open::Create)?;
+            let marker = disk.open(&self.snap_dir().join(RESTORE_ID), Open::Create)?;
             marker.write_at(format!("{id:016x}\n").as_bytes(), 0)?;
             marker.sync()?;
+            disk.sync_dir(&self.snap_dir())?;
         }
         sync_parents(disk.as_ref(), dir)
     }
