@@ -16,7 +16,7 @@ use prost::Message as _;
 
 use crate::auth::changes_auth;
 pub use crate::auth::enable_root;
-use crate::members::{Member, key_of};
+use crate::members::{Member, Members, cluster_id, key_of};
 use crate::meta::{
     CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json, damaged, number,
 };
@@ -43,6 +43,26 @@ pub fn new_cluster(
     set_consistent_index(&mut batch, index);
     batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));
     Ok(batch)
+}
+
+/// The key in the bucket `meta` with the ID of a cluster that was restored at other addresses. etcd ignores the row.
+const MOVED: &[u8] = b"etchMoved";
+
+/// Records a restore for `members`, unless one of them has a peer URL of a voter in the data.
+pub fn record_move(snapshot: &Snapshot, members: &[Member], batch: &mut Batch) {
+    // Lossy: a table that cannot be read is no evidence of a move, and the restore replaces it.
+    let Ok(old) = Members::load(snapshot) else { return };
+    // Learners do not count, because an observer may have run on the machine for the practice.
+    let old: Vec<&String> =
+        old.iter().filter(|m| !m.is_learner).flat_map(|m| &m.peer_urls).collect();
+    if !old.is_empty() && !members.iter().flat_map(|m| &m.peer_urls).any(|url| old.contains(&url)) {
+        batch.put(Bucket::Meta, MOVED, Bytes::copy_from_slice(&cluster_id(members).to_be_bytes()));
+    }
+}
+
+/// Whether `cluster` was created by a restore that [`record_move`] has recorded.
+pub fn was_moved(snapshot: &Snapshot, cluster: u64) -> io::Result<bool> {
+    Ok(snapshot.get(Bucket::Meta, MOVED)?.is_some_and(|id| id == cluster.to_be_bytes()))
 }
 
 /// Raises the revision by `amount` and marks everything before as compacted, so that no revision is

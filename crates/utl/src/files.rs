@@ -14,7 +14,9 @@ use etch_gotext as go;
 use etch_raft_node::Recovery;
 use etch_raft_node::comparison::{OUTVOTED, OUTVOTED_TEXT};
 use etch_raft_node::restore::digest;
+use etch_state::offline;
 
+use crate::doctor::log::Start;
 use crate::{exit, failed, torn};
 
 /// How often a lock that another process holds is tried again.
@@ -61,6 +63,26 @@ pub fn snapshots(data_dir: &Path) -> Snapshotter {
 /// `DATA-DIR/member/wal`.
 pub fn wal_dir(data_dir: &Path) -> PathBuf {
     member_dir(data_dir).join("wal")
+}
+
+/// Fails if the log in `wal_dir` is from before the restore that has built the data directory.
+pub fn check_log_fits(data_dir: &Path, wal_dir: &Path, database: &Snapshot) -> anyhow::Result<()> {
+    let (disk, snap_dir) = (disk(), snap_dir(data_dir));
+    // The caller reports the files that cannot be read.
+    let start = Start::find(&disk, wal_dir, &snap_dir).ok();
+    let Some((start, applied)) = start.zip(offline::consistent_index(database).ok()) else {
+        return Ok(());
+    };
+    let files = Recovery::new(wal_dir, snap_dir);
+    Ok(files.check_log_knows_restore(disk.as_ref(), start.note.index(), applied)?)
+}
+
+/// Returns the directory of `--wal-dir`, or else `DATA-DIR/member/wal`.
+pub fn given_wal_dir(data_dir: &Path, matches: &Matches) -> PathBuf {
+    match matches.text("wal-dir") {
+        "" => wal_dir(data_dir),
+        given => given.into(),
+    }
 }
 
 /// Fails if the member has marked its data as damaged, or as different from the other members' data.

@@ -105,6 +105,8 @@ struct Restore {
     skip_hash_check: bool,
     /// The amount by which the revision is raised. `None` takes the amount from the clock.
     bump_revision: Option<u64>,
+    /// False under the names of etcd's tools.
+    has_own_name: bool,
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
@@ -192,6 +194,7 @@ impl Restore {
             us,
             skip_hash_check: matches.is_on("skip-hash-check"),
             bump_revision,
+            has_own_name: matches.program.has_own_name(),
         })
     }
 
@@ -286,6 +289,9 @@ impl Restore {
         let snapshot = bolt.snapshot();
         log::info("utl/restore.rs", "Trimming membership information from the backend...", &[]);
         let mut batch = self.new_directory().rewrite(&snapshot)?;
+        if self.has_own_name {
+            offline::record_move(&snapshot, &self.members, &mut batch);
+        }
         match self.bump_revision {
             Some(0) => {}
             Some(amount) => bump(&snapshot, amount, &mut batch)?,
@@ -405,6 +411,7 @@ mod tests {
             us,
             skip_hash_check: true,
             bump_revision: Some(0),
+            has_own_name: false,
         };
         let why = restore.run().expect_err("the log is there").to_string();
         assert!(why.ends_with(r#"to be empty, got ["0.wal"]"#), "{why}");

@@ -46,9 +46,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if found.map_err(|why| failed(go::io_error("stat", Path::new(target), &why)))?.is_some() {
         return Err(failed(format!("{target} exists already")));
     }
-    let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
-    let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
+    let wal_dir = files::given_wal_dir(dir, matches);
     let (root, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
+    files::check_log_fits(dir, &wal_dir, &root).map_err(failed)?;
     if let Err(why) = torn::check_buckets(&root) {
         eprintln!(
             "Warning: {why}, so the snapshot may lack any keys, users and leases that are not in the log"

@@ -122,7 +122,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         }
         None
     } else {
-        check_files(path, matches, &mut findings)
+        let wal_dir = files::given_wal_dir(path, matches);
+        findings.take("log", files::check_log_fits(path, &wal_dir, &snapshot));
+        check_files(path, &wal_dir, &mut findings)
     };
     let checked = check_database(&snapshot, log.as_ref(), &mut findings);
     if let Some(checked) = checked.filter(|_| has_digest != Some(true)) {
@@ -161,13 +163,9 @@ pub fn snapshot(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Checks the files of a data directory other than the database.
-fn check_files(dir: &Path, matches: &Matches, findings: &mut Findings<'_>) -> Option<Log> {
-    let wal_dir = match matches.text("wal-dir") {
-        "" => files::wal_dir(dir),
-        wal_dir => PathBuf::from(wal_dir),
-    };
+fn check_files(dir: &Path, wal_dir: &Path, findings: &mut Findings<'_>) -> Option<Log> {
     let snap_dir = dir.join("member").join("snap");
-    let log = check_log(&wal_dir, &snap_dir, findings);
+    let log = check_log(wal_dir, &snap_dir, findings);
     if let Some(Torn { path, offset, what, .. }) = log.as_ref().and_then(|log| log.torn.as_ref()) {
         let note = format!(
             "note: {} ends in a torn record at byte {offset} ({what}), which the next start cuts off",

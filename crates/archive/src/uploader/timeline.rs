@@ -317,7 +317,18 @@ impl Uploader {
         let Some(database) = member.linearize().then(|| member.database()).flatten() else {
             return Ok(());
         };
-        let origin = Origin::read(&database).map_err(|why| Error::Local(why.to_string()))?;
+        let local = |why: std::io::Error| Error::Local(why.to_string());
+        let origin = Origin::read(&database).map_err(local)?;
+        let (timelines, cluster) = (&self.known.timelines, self.settings.identity.cluster);
+        let is_foreign =
+            !timelines.is_empty() && timelines.all.iter().all(|it| it.cluster != cluster);
+        if is_foreign && etch_state::offline::was_moved(&database, cluster).map_err(local)? {
+            return Err(Error::Refused(
+                "the data was restored at other addresses, and would become the latest backup of another cluster. For \
+                 a practice restore, set --archive-read-only. After a move, give the members a new --archive-url"
+                    .into(),
+            ));
+        }
         drop(database);
         let position = member.position();
         let start =

@@ -4,7 +4,7 @@
 mod ranking;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::anyhow;
@@ -92,11 +92,9 @@ impl Inspected {
 
     /// Reads the database and the log of a stopped member. The log may be in `--wal-dir`.
     pub fn of_directory(dir: &Path, matches: &Matches) -> Result<Self, Failure> {
-        let wal_dir = match matches.text("wal-dir") {
-            "" => files::wal_dir(dir),
-            wal_dir => PathBuf::from(wal_dir),
-        };
+        let wal_dir = files::given_wal_dir(dir, matches);
         let (database, lock) = files::open_to_read(&files::db_path(dir), matches)?;
+        files::check_log_fits(dir, &wal_dir, &database).map_err(failed)?;
         let (position, commit, details) =
             read(&database, &wal_dir, &files::snap_dir(dir)).map_err(failed)?;
         Ok(Self { position, commit, details, database, lock })
