@@ -224,7 +224,9 @@ pub fn may_run_at(config: &Config, stored: &[String]) -> bool {
         let is_bound = |own: &Url| {
             let hosts = own.split_host().zip(url.split_host());
             let covers = hosts.is_some_and(|(own, url)| is_wildcard(own.0) && own.1 == url.1);
-            own.host == url.host || (covers && !has_peer_url(config))
+            let may_be_named = hosts.is_some_and(|(own, _)| own.0.parse::<IpAddr>().is_ok())
+                && may_resolve_alike(own, &url);
+            own.host == url.host || ((covers || may_be_named) && !has_peer_url(config))
         };
         config.initial_advertise_peer_urls.iter().any(is_advertised)
             || config.listen_peer_urls.iter().any(is_bound)
@@ -294,6 +296,8 @@ mod tests {
             ("https://a:1", "https://0.0.0.0:1", "", true),
             ("http://10.0.0.1:1", "http://0.0.0.0:1", "a=http://a:1", true),
             ("http://localhost:2380", "http://0.0.0.0:1", "", true),
+            ("http://localhost:2380", "http://10.0.0.1:1", "", true),
+            ("http://spare:1", "http://10.0.0.9:1", "", false),
             ("http://before-its-update:1", "http://a:1", "", true),
             ("http://10.0.0.9:1", "http://0.0.0.0:1", "a=http://10.0.0.9:1", false),
             ("http://spare:1", "http://0.0.0.0:1", "a=http://a:1", false),

@@ -79,33 +79,65 @@ func TestRestoreAtOtherAddressesNeedsConfirmation(t *testing.T) {
 	harness.ReadsValue(t, standby.Client(t), "key", "standby")
 }
 
+// archivedServer returns a stopped single server whose key is in the archive, and a snapshot of that server.
+func archivedServer(t *testing.T, a harness.Archive) (s *harness.Server, snapshot string) {
+	c := harness.NewCluster(t, []string{"etch"}, "--archive-interval=50ms")
+	s = c.Members[0]
+	s.Env = a.Variables()
+	c.Start(t)
+	a.Reaches(t, harness.PutValue(t, c.Client(t), "key", "production"))
+	snapshot = harness.SavedSnapshot(t, c.Client(t))
+	s.Stop(t, syscall.SIGTERM)
+	return s, snapshot
+}
+
 // A recovered copy has the IDs of production, so the archive would take it for the same cluster.
 func TestRecoveredCopyArchivesOnlyAfterAMemberUpdate(t *testing.T) {
 	t.Parallel()
-	a := harness.ArchiveInDirectory(t)
-	production := harness.NewCluster(t, []string{"etch"}, "--archive-interval=50ms")
-	original := production.Members[0]
-	original.Env = a.Variables()
-	production.Start(t)
-	archived := harness.PutValue(t, production.Client(t), "key", "production")
-	a.Reaches(t, archived)
-	original.Stop(t, syscall.SIGTERM)
-
-	moved := harness.NewCluster(t, []string{"etch"}, "--archive-interval=50ms", "--force-new-cluster")
-	s := moved.Members[0]
-	s.Env = a.Variables()
-	harness.Fine(t, os.CopyFS(s.Dir, os.DirFS(original.Dir)))
-	moved.Start(t)
-	client := moved.Client(t)
-	written := harness.PutValue(t, client, "key", "copy")
-	update := fmt.Sprintf("member update %x --peer-urls %s", moved.ID(t, 0), moved.Peers[0])
-	statusWith(t, "--peer-url="+moved.Peers[0]).mentions(t, "the member cannot archive", update)
-	if index := s.MetricSum(t, "etch_archive_index"); index != 0 {
-		t.Errorf("the copy has archived up to index %v", index)
+	for _, autoJoin := range []bool{false, true} {
+		t.Run(fmt.Sprint("auto-join=", autoJoin), func(t *testing.T) {
+			a := harness.ArchiveInDirectory(t)
+			original, _ := archivedServer(t, a)
+			moved := harness.NewCluster(t, []string{"etch"}, "--archive-interval=50ms")
+			s := moved.Members[0]
+			s.Env = a.Variables()
+			harness.Fine(t, os.CopyFS(s.Dir, os.DirFS(original.Dir)))
+			harness.HasParts(t, "recover", harness.Utl(harness.AsEtcdutl(t), ".", "recover", s.Dir), "exit status 0")
+			moved.Configure(0, "new", []string{moved.Initial(0)})
+			advice := []string{"the member cannot archive"}
+			if autoJoin {
+				moved.ConfigureAuto(0, "--initial-cluster="+moved.List(0))
+				advice = append(advice, "confirm the move")
+			}
+			s.Start(t)
+			written := harness.PutValue(t, moved.Client(t), "key", "copy")
+			update := fmt.Sprintf("member update %x --peer-urls", moved.ID(t, 0))
+			statusWith(t, "--peer-url="+moved.Peers[0]).mentions(t, append(advice, update)...)
+			if index := s.MetricSum(t, "etch_archive_index"); index != 0 {
+				t.Errorf("the copy has archived up to index %v", index)
+			}
+			harness.NewOperator(t, s.OwnEndpoint()).Once(update+" "+moved.Peers[0], harness.Succeeds)
+			a.Reaches(t, written)
+		})
 	}
+}
 
-	harness.NewOperator(t, s.OwnEndpoint()).Once(update, harness.Succeeds)
-	a.Reaches(t, written)
+func TestRestoreByHandAtOtherAddressesNeedsANewArchive(t *testing.T) {
+	t.Parallel()
+	a, fresh := harness.ArchiveInDirectory(t), harness.ArchiveInDirectory(t)
+	_, snapshot := archivedServer(t, a)
+	moved := harness.NewCluster(t, []string{"etch"}, "--archive-interval=50ms")
+	s := moved.Members[0]
+	harness.HasParts(t, "restore", harness.Utl(harness.LinkTo(t, "etchutl"), ".", "snapshot", "restore", snapshot, "--data-dir="+s.Dir, "--name=m0",
+		"--initial-cluster="+moved.Initial(0), "--initial-advertise-peer-urls="+moved.Peers[0]), "exit status 0")
+	s.Env = a.Variables()
+	moved.Start(t)
+	written := harness.PutValue(t, moved.Client(t), "key", "moved")
+	statusWith(t, "--peer-url="+moved.Peers[0]).mentions(t, "the member cannot archive", "a new --archive-url")
+	s.Stop(t, syscall.SIGTERM)
+	s.Env = fresh.Variables()
+	s.Start(t)
+	fresh.Reaches(t, written)
 }
 
 func TestAdviceForAClusterWithoutAutoJoin(t *testing.T) {

@@ -237,6 +237,11 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	}
 	harness.EndsWith(t, s, "is older than the restore")
 
+	for _, command := range [][]string{{"verify", s.Dir}, {"inspect", s.Dir}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}} {
+		out := harness.Utl(harness.AsEtcdutl(t), ".", append(command, "--wal-dir="+restored)...)
+		harness.HasParts(t, command[0], out, "is older than the restore", "exit status 1")
+	}
+
 	// A first start with the right log, by etcd or by etch, does not make the old log acceptable.
 	for _, program := range []string{"etcd", "etch"} {
 		s.Program, s.Args = program, []string{"--wal-dir=" + second}
@@ -249,6 +254,27 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	harness.Fine(t, os.Rename(second, restored))
 	s.Start(t)
 	hasKey(t, s, "a")
+
+	// etcd's tool writes no ID, but the old log has one.
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, "--wal-dir="+second), "exit status 0")
+	harness.EndsWith(t, s, "is older than the restore")
+}
+
+// TestRecoveredCopyRestartsBesideTheOriginal: the copy has stored its own peer URL, so it no longer looks like a copy.
+func TestRecoveredCopyRestartsBesideTheOriginal(t *testing.T) {
+	t.Parallel()
+	c, copied := harness.RunCluster(t, []string{"etch", "etch", "etch"}), harness.NewCluster(t, []string{"etch"})
+	c.AllCaughtUp(t)
+	s := copied.Members[0]
+	c.Members[0].Stop(t, syscall.SIGTERM)
+	harness.Fine(t, os.CopyFS(s.Dir, os.DirFS(c.Members[0].Dir)))
+	harness.HasParts(t, "recover", harness.Utl(harness.AsEtcdutl(t), ".", "recover", s.Dir), "exit status 0")
+	copied.Start(t)
+	harness.OK[*clientv3.MemberUpdateResponse](t)(copied.Client(t).MemberUpdate(t.Context(), copied.ID(t, 0), copied.Peers))
+	s.Stop(t, syscall.SIGTERM)
+	s.Start(t)
+	putKey(t, s, "a")
 }
 
 // TestRestartOfARestoreBeforeItsFirstCommit: the log has grown but the database has not, as with an old log.

@@ -44,7 +44,7 @@ pub(super) async fn check_no_quorum(
     }
     let timeout = Duration::from_millis(config.request_timeout_ms());
     log_info!(log, "checking that the members which the recovery removes have no quorum", "timeout" => timeout);
-    let Some(running) = find_quorum(peers, removal, timeout).await else { return Ok(()) };
+    let Some(running) = find_quorum(config, peers, removal, timeout).await else { return Ok(()) };
     let found = format!(
         "other voters of cluster {:x} are running ({running}), and are a majority together with this member",
         removal.identity.cluster
@@ -67,6 +67,7 @@ pub(super) async fn check_no_quorum(
 ///
 /// The members' own lists count, because this member may have missed changes of the membership.
 async fn find_quorum(
+    config: &Config,
     peers: &impl Peers,
     removal: &Removal<'_>,
     timeout: Duration,
@@ -78,6 +79,10 @@ async fn find_quorum(
     let mut lists: BTreeMap<String, Vec<Member>> = BTreeMap::new();
     while let Some(answer) = requests.next().await {
         let Some(answer) = answer.ok().filter(|answer| answer.cluster == cluster) else { continue };
+        // A copy may have stored its own peer URL since the recovery. The others still contact the original.
+        if answer.members.iter().any(|m| m.id == us && !may_run_at(config, &m.peer_urls)) {
+            continue;
+        }
         let others = answer.members.iter().filter(|member| member.id != us);
         let urls = others.flat_map(|member| member.peer_urls.iter().cloned());
         requests.extend(urls.filter(|url| asked.insert(url.clone())).map(ask));

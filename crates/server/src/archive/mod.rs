@@ -184,14 +184,11 @@ impl Context {
         if !self.was_recovered || may_run_at(config, &us.peer_urls) {
             return false;
         }
-        let own: Vec<String> =
-            config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect();
         let why = format!(
             "its recovered data is of a member at another address ({}). For a practice copy, set --archive-read-only. \
-             If the member has moved, confirm that with `etchctl member update {:x} --peer-urls {}`",
+             If the member has moved, store its new peer URL with `etchctl member update {:x} --peer-urls URL`",
             us.peer_urls.join(","),
-            us.id,
-            own.join(",")
+            us.id
         );
         if self.progress.outage().is_none() {
             log_error!(member.log, "the member does not write to the archive", "error" => why.as_str());

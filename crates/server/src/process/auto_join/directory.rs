@@ -45,6 +45,13 @@ impl Directory {
         Ok(Arc::new(Self { disk: start::disk(config), recovery, archive_url, log: log.clone() }))
     }
 
+    /// Whether the member would write to an archive, and may run on a recovered copy of another member's data.
+    pub(super) fn is_move_unconfirmed(&self) -> bool {
+        // Lossy: a file that cannot be read is no evidence of a recovery.
+        self.archive_url.is_some()
+            && self.recovery.has_pending_recovery(&*self.disk).unwrap_or(false)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.recovery.is_empty(&*self.disk)
     }

@@ -327,6 +327,13 @@ impl Machine for AutoJoin {
 
     async fn update_url(&self, id: u64, url: &str) -> Result<(), CallError> {
         let member = self.current().ok_or_else(|| CallError::Other("no member runs".into()))?;
+        // The new URL would let a practice copy write to the archive.
+        if id == member.identity.member && self.directory.is_move_unconfirmed() {
+            let advice = format!("`etchctl member update {id:x} --peer-urls {url}`");
+            return Err(CallError::Other(format!(
+                "confirm the move of its recovered data with {advice}"
+            )));
+        }
         let peer_urls = vec![url.into()];
         etch_config::peer_urls::check_new(
             &peer_urls,
