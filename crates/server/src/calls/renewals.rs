@@ -50,6 +50,7 @@ type Outcome = Result<Option<i64>, Error>;
 struct Renewal {
     lease: i64,
     reply: oneshot::Sender<Outcome>,
+    is_regular: bool,
 }
 
 /// The state of one client stream that decides whether its next renewal may wait.
@@ -109,7 +110,7 @@ impl RenewalBatcher {
             return Ok(None);
         }
         let (reply, outcome) = oneshot::channel();
-        self.queue.borrow_mut().push(Renewal { lease, reply });
+        self.queue.borrow_mut().push(Renewal { lease, reply, is_regular });
         if queued == 0 {
             self.changed.notify_one();
         }
@@ -163,7 +164,8 @@ impl RenewalBatcher {
             Some(((batch, permit), Instant::now() + BATCH_INTERVAL))
         });
         let forward = async |(mut batch, permit): (Vec<Renewal>, _)| {
-            batch.retain(|renewal| !renewal.reply.is_closed());
+            // Without its wait, a regular renewal would have been sent before its client left.
+            batch.retain(|renewal| renewal.is_regular || !renewal.reply.is_closed());
             let leases: Vec<i64> = batch.iter().map(|renewal| renewal.lease).collect();
             let mut request = pin!(send(&leases));
             let early = tokio::time::timeout(STUCK_AFTER, &mut request).await;

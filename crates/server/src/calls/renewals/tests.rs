@@ -288,3 +288,26 @@ async fn a_renewal_that_is_repeated_after_a_change_of_leader_does_not_wait_again
     };
     assert_eq!(follower.run(client).await, (ms(100), NO_WAIT));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_regular_renewal_is_sent_although_its_client_has_left() {
+    let batcher = RenewalBatcher::default();
+    let sent = RefCell::new(Vec::new());
+    let leader = async |leases: &[i64]| {
+        sent.borrow_mut().extend_from_slice(leases);
+        Ok(Some(vec![10; leases.len()]))
+    };
+    let client = async {
+        let call = call_with(HeaderMap::new());
+        let stream = RenewalStream::new(&call, true);
+        assert_eq!(batcher.renew(1, &stream).await, Ok(Some(10)));
+        sleep(2 * PERIOD_MIN).await;
+        assert_eq!(renew_once(&batcher, 2).await, Ok(Some(10)));
+        assert!(tokio::time::timeout(BATCH_INTERVAL / 2, batcher.renew(1, &stream)).await.is_err());
+        sleep(BATCH_INTERVAL).await;
+    };
+    tokio::select! {
+        () = batcher.run(leader) => unreachable!(),
+        () = client => assert_eq!(*sent.borrow(), [1, 2, 1]),
+    }
+}
