@@ -154,6 +154,16 @@ func TestStatusThroughTheClientPorts(t *testing.T) {
 	statusWith(t, endpoint, "--user=root:r").shows(t, "problem : The space quota is full", "etchctl usage", "clears itself")
 }
 
+// One endpoint leads to a healthy stranger, such as a member that was restored alone.
+func TestStatusFailsForEndpointsOfTwoClusters(t *testing.T) {
+	t.Parallel()
+	c, stranger := harness.RunCluster(t, []string{"etch", "etch"}), harness.RunCluster(t, []string{"etch"})
+	endpoints := strings.Join(append(c.Endpoints(), stranger.Endpoints()...), ",")
+	for range 5 {
+		harness.ClusterPrints(t, c, 1, "belong to different clusters", "status", "--endpoints="+endpoints)
+	}
+}
+
 // A gRPC proxy lists only itself as a member, without a peer URL.
 func TestStatusThroughTheGrpcProxy(t *testing.T) {
 	t.Parallel()

@@ -40,10 +40,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// for the archive's store.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The advice after a login has timed out.
-const SLOW_LOGIN: &str = "A login with a password is a write, so the cluster probably has no quorum or slow disks. \
-    Use root's certificate, or run this command on a member";
-
 /// A client for the peer ports of one cluster.
 pub struct Peers {
     /// The flags, the runtime, and clients of the client ports.
@@ -154,18 +150,15 @@ impl Peers {
 
     /// Asks the member at `endpoint` for its own survey. That needs root's permissions. Returns `None`
     /// with `--peer-url`.
-    pub async fn survey_of(&self, endpoint: &str) -> Option<anyhow::Result<Survey>> {
-        let failed = |error: &Error| anyhow!(fail::at("--endpoints", error));
+    pub async fn survey_of(&self, endpoint: &str) -> Option<etch_client::Result<Survey>> {
         let client = match self.endpoints.as_ref()? {
             // The member may wait for silent members in three rounds of probes.
             Ok(client) => client.with_timeout(self.parts.limit.saturating_mul(3)),
-            Err(error @ Error::Deadline { sent: true }) if self.parts.has_password() => {
-                return Some(Err(anyhow!("{}. {SLOW_LOGIN}", failed(error))));
-            }
-            Err(error) => return Some(Err(failed(error))),
+            Err(error) => return Some(Err(error.clone())),
         };
-        let response = client.survey(endpoint).await.map_err(|error| failed(&error));
-        Some(response.and_then(|response| Ok(serde_json::from_slice(&response.json)?)))
+        Some(client.survey(endpoint).await.and_then(|response| {
+            serde_json::from_slice(&response.json).map_err(|why| Error::Malformed(why.to_string()))
+        }))
     }
 
     /// Returns `true` if a member runs at a seed URL, or if a seed accepts connections but cannot

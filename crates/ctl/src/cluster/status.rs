@@ -1,11 +1,11 @@
 //! `cluster status`: joins a survey of the peer ports, and the answers of etcd's client ports, into
 //! one report.
 
-use std::cmp::min_by_key;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use etch_cli::{Failure, Matches};
+use etch_client::Error;
 use etch_cluster::health::{Finding, Level, View};
 use etch_cluster::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, judge};
 use futures_util::future::{join, join_all};
@@ -14,16 +14,17 @@ use tokio::time::timeout;
 
 use super::peers::Peers;
 use crate::display::cluster_status::Report;
-use crate::exit;
 use crate::member::status as client_port;
 use crate::wait::Attempt;
+use crate::{exit, fail};
 
 /// How long the command waits for health data that members will soon have, for example after a
 /// start or a change of users.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the command waits for another endpoint's survey, if it has a survey with a leader and silent members.
-const BETTER_SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The advice after a login has timed out.
+const SLOW_LOGIN: &str = "A login with a password is a write, so the cluster probably has no quorum or slow disks. \
+    Use root's certificate, or run this command on a member";
 
 /// Runs the `cluster status` command.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
@@ -49,6 +50,7 @@ pub fn report_once(
         let etcds = peers.parts.runtime.block_on(ask_etcds(peers, &survey));
         let mut report = report(&survey, &etcds);
         report.judgment.findings.extend(caveat);
+        report.healthy = report.judgment.is_healthy();
         if is_final(&report.judgment) || began.elapsed() >= timeout {
             return Ok(report);
         }
@@ -62,22 +64,29 @@ pub fn report_once(
 /// It comes with a note that says so.
 fn take_survey(peers: &Peers) -> Result<(Survey, Option<Finding>), Failure> {
     let runtime = &peers.parts.runtime;
-    let of_member = match runtime.block_on(best_survey(peers)) {
-        Some(Ok(survey)) if has_leader(&survey) => return Ok((survey, None)),
+    let answers = runtime.block_on(ask_endpoints(peers));
+    let split = split(&answers);
+    let of_member = match answers.into_iter().map(|(_, survey)| survey).min_by_key(rank) {
+        Some(Ok(survey)) if has_leader(&survey) => return Ok((survey, split)),
         other => other,
     };
     match (peers.survey().map_err(Attempt::give_up), of_member) {
         (Ok(mut survey), _) => {
             runtime.block_on(peers.add_observers(&mut survey));
-            Ok((survey, None))
+            Ok((survey, split))
         }
-        (Err(_), Some(Ok(survey))) => Ok((survey, Some(one_sided_view()))),
-        (Err(failure), Some(Err(why))) => {
+        (Err(_), Some(Ok(survey))) => Ok((survey, split.or_else(|| Some(one_sided_view())))),
+        (Err(Failure { text, cause, .. }), Some(Err(error))) => {
+            let mut why = fail::at("--endpoints", &error).to_string();
+            if matches!(error, Error::Deadline { sent: true }) && peers.parts.has_password() {
+                why = format!("{why}. {SLOW_LOGIN}");
+            }
+            let peer_ports = [text, cause].join(": ");
             let cause = format!(
-                "{}. The client ports, which need root, have failed too: {why}",
-                failure.cause
+                "The client ports, which need root: {why}. The peer ports: {}",
+                peer_ports.trim_end_matches(": ")
             );
-            Err(failure.because(cause))
+            Err(Failure::new(exit::ERROR, "no member has reported the status").because(cause))
         }
         (Err(failure), None) => Err(failure),
     }
@@ -87,27 +96,55 @@ fn has_leader(survey: &Survey) -> bool {
     View::new(survey, &Evidence::default()).leader.is_some_and(|id| id != 0)
 }
 
-/// Asks all endpoints for their surveys. Prefers a survey with a leader, and then the survey with the
-/// fewest silent members, because a member that only one other member cannot reach is not down.
-async fn best_survey(peers: &Peers) -> Option<anyhow::Result<Survey>> {
-    let flaws = |survey: &anyhow::Result<Survey>| match survey {
-        Ok(survey) => {
-            let silent = survey.answers.values().filter(|it| matches!(it, ProbeResult::Silent(_)));
-            (!has_leader(survey), silent.count())
+/// Asks all endpoints for their surveys. Returns no answer with `--peer-url`.
+async fn ask_endpoints(peers: &Peers) -> Vec<(&str, etch_client::Result<Survey>)> {
+    let endpoints = peers.parts.endpoints().iter().map(String::as_str);
+    let mut asked: FuturesUnordered<_> =
+        endpoints.map(|url| async move { Some((url, peers.survey_of(url).await?)) }).collect();
+    let (mut answers, mut patience) = (Vec::new(), Duration::MAX);
+    while let Ok(Some(Some((url, survey)))) = timeout(patience, asked.next()).await {
+        if survey.as_ref().is_ok_and(has_leader) {
+            // Another member may still wait for a silent member, but an endpoint that hangs must not cause a long delay.
+            patience = peers.parts.limit;
         }
-        Err(_) => (true, usize::MAX),
-    };
-    let endpoints = peers.parts.endpoints().iter();
-    let mut surveys: FuturesUnordered<_> = endpoints.map(|url| peers.survey_of(url)).collect();
-    let mut best = surveys.next().await??;
-    while flaws(&best) != (false, 0) {
-        // Once a member with a leader has answered, an endpoint that hangs must not delay the result for long.
-        let (lacks_leader, _) = flaws(&best);
-        let patience = if lacks_leader { Duration::MAX } else { BETTER_SURVEY_TIMEOUT };
-        let Ok(Some(Some(next))) = timeout(patience, surveys.next()).await else { break };
-        best = min_by_key(best, next, flaws);
+        answers.push((url, survey));
     }
-    Some(best)
+    answers.sort_by_key(|(url, _)| *url);
+    answers
+}
+
+/// Orders surveys from the most telling to the least.
+///
+/// The cluster is healthy only if every member says so: a member behind a firewall reaches all others.
+/// But a member that only one other member cannot reach is not down, so fewer silent members are better.
+fn rank(survey: &etch_client::Result<Survey>) -> (bool, bool, usize) {
+    let Ok(survey) = survey else { return (true, true, usize::MAX) };
+    let silent = survey.answers.values().filter(|it| matches!(it, ProbeResult::Silent(_)));
+    (!has_leader(survey), judge(survey, &Evidence::default()).is_healthy(), silent.count())
+}
+
+/// Reports two endpoints that describe different clusters. The table can show only one of them.
+fn split(answers: &[(&str, etch_client::Result<Survey>)]) -> Option<Finding> {
+    let evidence = Evidence::default();
+    let surveys = answers.iter().filter_map(|(url, survey)| Some((url, survey.as_ref().ok()?)));
+    let views: Vec<_> = surveys.map(|(url, survey)| (url, View::new(survey, &evidence))).collect();
+    let views: Vec<_> = views.iter().filter(|(_, view)| view.cluster.is_some()).collect();
+    let (first, ours) = views.first()?;
+    // Clusters that were recovered from one cluster have its ID, but different members.
+    let shares_member = |view: &View<'_>| {
+        view.table.iter().any(|row| ours.table.iter().any(|own| own.id == row.id))
+    };
+    let stranger = views.iter().find(|(_, view)| !shares_member(view)).map(|(url, _)| *url);
+    // The client refuses the answers that have another cluster ID than its first answer.
+    let refused = answers.iter().find(|(_, it)| matches!(it, Err(Error::ClusterMismatch { .. })));
+    let other = stranger.or(refused.map(|(url, _)| url))?;
+    Some(Finding {
+        level: Level::Problem,
+        is_emergency: true,
+        member: None,
+        text: format!("The endpoints {first} and {other} belong to different clusters."),
+        advice: "The table shows only one of the clusters. Run this command with each endpoint alone.",
+    })
 }
 
 fn one_sided_view() -> Finding {
@@ -168,7 +205,7 @@ fn member_status(
         term: status.raft_term,
         applied: status.raft_applied_index,
         db_size: status.db_size.try_into().unwrap_or(0),
-        alarms: status.errors.iter().filter_map(|error| crate::fail::alarm(error)).collect(),
+        alarms: status.errors.iter().filter_map(|error| fail::alarm(error)).collect(),
         ..MemberStatus::default()
     }
 }
@@ -314,6 +351,15 @@ b: the member does not check its data (--integrity-checks=off)
             let (text, found) = all(c);
             assert!(text.starts_with(&format!("{table}{remark}")) && found == healthy, "{text}");
         }
+    }
+
+    #[test]
+    fn a_survey_with_a_problem_comes_before_a_healthy_one_but_not_without_a_leader() {
+        let with_c =
+            |leader, c| Ok(survey([etch(voter("a", leader, 7)), etch(voter("b", leader, 7)), c]));
+        let (healthy, blocked) = (with_c(1, etch(voter("c", 1, 7))), with_c(1, silent()));
+        assert!(rank(&blocked) < rank(&healthy));
+        assert!(rank(&healthy) < rank(&with_c(0, silent())));
     }
 
     #[test]
