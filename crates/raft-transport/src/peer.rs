@@ -202,7 +202,7 @@ impl Peer {
         let was_active = lock(&self.active).take().is_some();
         self.counters.active.store(false, Relaxed);
         if was_active {
-            self.counters.disconnected.fetch_add(1, Relaxed);
+            self.counters.observe_disconnection();
         }
         was_active
     }

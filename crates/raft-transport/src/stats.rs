@@ -92,7 +92,7 @@ pub struct PeerStats {
     pub received_failures: u64,
     /// Round-trip times of probes.
     pub round_trips: Histogram,
-    /// Round-trip times of the last 15 probes that the peer has answered, newest first.
+    /// Round-trip times of the last 15 probes that the peer has answered since it connected, newest first.
     pub recent_round_trips: Vec<Duration>,
     /// Snapshots sent to the peer.
     pub snapshots_sent: Transfers,
@@ -164,6 +164,12 @@ impl Counters {
         locked.round_trips.observe(time);
         locked.recent_round_trips.push_front(time);
         locked.recent_round_trips.truncate(RECENT_ROUND_TRIPS);
+    }
+
+    /// The peer may come back as another process, so the recent round trips no longer describe it.
+    pub(crate) fn observe_disconnection(&self) {
+        self.disconnected.fetch_add(1, Relaxed);
+        lock(&self.locked).recent_round_trips.clear();
     }
 
     pub(crate) fn snapshot_begins(&self, direction: Direction) {
