@@ -118,13 +118,16 @@ test('the keys of a lock are shown in their order, and the holder is marked', as
   await done();
 });
 
-test('a folder with one key that is named after its lease is no queue', async () => {
+test('a folder with a plain key is shown as a queue only on request', async () => {
   const lease = grant();
   await server.put('svc/config', 'x');
   ctl(`put svc/${lease} x --lease=${lease}`);
   const { page, done } = await open('#/keys/svc/');
   await page.getByRole('link', { name: 'config' }).waitFor();
   assert.equal(await page.getByRole('table', { name: 'Queue' }).count(), 0);
+  await page.getByRole('link', { name: lease }).first().click();
+  await page.getByRole('link', { name: 'Show the queue' }).click();
+  await page.getByRole('row', { name: 'config' }).getByText('holds the lock').waitFor();
   await done();
 });
 

@@ -6,7 +6,7 @@ import { attempt, confirm, h, problem, replace } from './dom.js';
 import { editor, put, remove } from './editor.js';
 import { bytes, count, leaseId } from './format.js';
 import { keyHistory } from './history.js';
-import { folderLink, folderOf, leaseLink } from './links.js';
+import { folderLink, folderOf, leaseLink, withOptions } from './links.js';
 import { grants, mayWrite } from './permissions.js';
 import { queueOf } from './queue.js';
 import { isSecret, valueCard } from './value.js';
@@ -139,6 +139,7 @@ function facts(kv) {
     fact('Revision', kv.mod_revision),
     fact('Created at revision', kv.create_revision),
     fact('Lease', id === '0' ? 'none' : h('a', { href: leaseLink(id) }, id)),
-    queue && fact('Lock or election', h('a', { href: folderLink(queue) }, 'Show the queue')),
+    queue &&
+      fact('Lock or election', h('a', { href: withOptions(folderLink(queue), { queue: true }) }, 'Show the queue')),
   );
 }

@@ -98,16 +98,17 @@ async function list(prefix, most, signal) {
  * @param {Uint8Array} prefix
  * @param {number} pages
  * @param {Previews} previews
+ * @param {boolean} isQueue whether to show a queue even if the folder has other keys too
  * @param {AbortSignal} signal
  * @returns {Promise<Content>}
  */
-async function folder(prefix, pages, previews, signal) {
+async function folder(prefix, pages, previews, isQueue, signal) {
   const { rows, hasMore, total } = await list(prefix, pages * PAGE, signal);
   const kvs = rows.flatMap(({ kv }) => kv ?? []);
-  const queues = rows.map(({ kv }) => kv && queueOf(kv));
-  if (total > 0 && total <= LONGEST_QUEUE && queues.every((queue) => queue && equal(queue, prefix))) {
+  const hasOnlyQueue = rows.map(({ kv }) => kv && queueOf(kv)).every((queue) => queue && equal(queue, prefix));
+  if (total > 0 && total <= LONGEST_QUEUE && (isQueue || hasOnlyQueue)) {
     const queue = await readQueue(prefix, pages * PAGE, signal);
-    const note = 'These keys are named after their leases, as in a lock or an election. The oldest key is first.';
+    const note = 'The keys are in the order of a lock or an election: the oldest key is first.';
     return {
       sum: counted(queue.total, 'key'),
       parts: [h('p', { class: 'sum' }, note), queueTable(prefix, queue.kvs, previews.cells(queue.kvs, signal))],
@@ -187,7 +188,7 @@ export async function keys(view, signal, { argument: prefix, options, session })
     if (part || deleted) {
       return search({ ranges: readable(granted, prefix), part: parse(part), deleted }, pages, signal);
     }
-    return folder(prefix, pages, previews, signal).catch((error) => {
+    return folder(prefix, pages, previews, options.has('queue'), signal).catch((error) => {
       if (!(error instanceof Refused && error.isDenied)) {
         throw error;
       }
