@@ -187,38 +187,40 @@ impl Page {
     }
 }
 
-/// Draws a bar for the factor of each line, on a logarithmic scale.
+/// Draws a bar for the factor of each line, on a logarithmic scale. Each label is above its bar, so
+/// that the chart is narrow enough for a phone.
 fn bars(lines: &[&Line]) -> String {
-    const LINE_HEIGHT: usize = 22;
-    const TOP: usize = 52;
-    let x = |factor: f64| 400.0 + 60.0 * factor.clamp(0.5, 40.0).log2();
+    const LINE_HEIGHT: usize = 38;
+    const TOP: usize = 48;
+    let highest = lines.iter().map(|line| line.factor).fold(10.0, f64::max);
+    let lowest = lines.iter().map(|line| line.factor).fold(0.5, f64::min);
+    let x = |factor: f64| 10.0 + 400.0 * (factor / lowest).ln() / (highest / lowest).ln();
     let bottom = TOP + LINE_HEIGHT * lines.len();
     let mut out = format!(
-        "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 780 {}' font-family='sans-serif' font-size='13' fill='#1f2328'>\n\
+        "<svg xmlns='http://www.w3.org/2000/svg' width='560' viewBox='0 0 460 {}' font-family='sans-serif' font-size='13' fill='#1f2328'>\n\
          <rect width='100%' height='100%' fill='#fff'/>\n\
-         <text x='400' y='18' font-weight='bold'>How many times better etch is than etcd</text>\n",
+         <text x='10' y='18' font-weight='bold'>How many times better etch is than etcd</text>\n",
         bottom + 8
     );
-    for factor in [1.0, 2.0, 4.0, 8.0, 16.0, 32.0] {
-        let x = x(factor);
-        let y = TOP - 6;
+    for factor in [1.0, 3.0, 10.0, 30.0, 100.0, 300.0].into_iter().filter(|it| *it <= highest) {
+        let (x, y) = (x(factor), TOP - 4);
         let _ = writeln!(
             out,
-            "<path d='M{x} {y}V{bottom}' stroke='#d0d7de'/><text x='{x}' y='40' text-anchor='middle'>{factor}</text>"
+            "<path d='M{x:.0} {y}V{bottom}' stroke='#e6eaef'/><text x='{x:.0}' y='40' text-anchor='middle'>{factor}</text>"
         );
     }
     for (at, Line { words, factor, .. }) in lines.iter().copied().enumerate() {
-        let y = TOP + LINE_HEIGHT * at;
+        let y = TOP + LINE_HEIGHT * at + 19;
         let [left, right] = [factor.min(1.0), factor.max(1.0)].map(x);
         let color = if *factor >= BETTER { "#0969da" } else { "#8c959f" };
-        let text_y = y + 12;
         let width = (right - left).max(1.0);
-        let label_x = right + 6.0;
+        let (label_x, label_y) = (right + 6.0, y + 12);
         let label = digits(*factor);
-        let _ = writeln!(out, "<text x='335' y='{text_y}' text-anchor='end'>{words}</text>");
+        let remark = if label.starts_with('0') { " (etcd is better)" } else { "" };
+        let _ = writeln!(out, "<text x='10' y='{}'>{words}</text>", y - 5);
         let _ = writeln!(
             out,
-            "<rect x='{left:.0}' y='{y}' width='{width:.0}' height='15' fill='{color}'/><text x='{label_x:.0}' y='{text_y}'>{label}</text>"
+            "<rect x='{left:.0}' y='{y}' width='{width:.0}' height='15' fill='{color}'/><text x='{label_x:.0}' y='{label_y}'>{label}{remark}</text>"
         );
     }
     out + "</svg>\n"
