@@ -87,7 +87,7 @@ go_only() {
 # interop TEST...: runs all tests of tests/interop but these and the separate tests.
 interop() {
   local skipped=("${separate_tests[@]}" "$@")
-  in_memory go_test '' -parallel 6 -skip "^($(IFS='|' && echo "${skipped[*]}"))\$"
+  in_memory go_test '' -parallel 8 -skip "^($(IFS='|' && echo "${skipped[*]}"))\$"
 }
 
 # Many servers run at once, and a disk that is busy with one makes the others hold elections. So their directories are
