@@ -20,13 +20,13 @@ pub struct Configuration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
     /// The member is a voter in raft, but a learner in the table: etcd 3.5.1 to 3.5.19 did not
-    /// write promotions there (issue 19557).
+    /// write promotions there (etcd issue 19557).
     LostPromotion,
     /// The member is a learner in raft, but a voter in the table: up to 3.5.30 and 3.6.11 etcd lost
-    /// the learner flag when the member got new peer URLs (issue 21694).
+    /// the learner flag when the member got new peer URLs (etcd issue 21694).
     LostLearner,
     /// The member was removed from raft but is still in the table, for example after a restore by
-    /// etcdctl 3.4 (issue 20967).
+    /// etcdctl 3.4 (etcd issue 20967).
     Removed,
 }
 

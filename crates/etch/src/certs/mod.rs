@@ -15,7 +15,7 @@ use self::store::{MEMBERS, Owner, SETTINGS, Store};
 use self::x509::{Certificate, check_days};
 use crate::tool::{failure, say};
 
-const CREATE: &str = "Makes a CA, and certificates for members, root and other users.
+const CREATE: &str = "Creates a CA, and certificates for members, root and other users.
 
 If the members have https:// URLs, the command also writes two files for their service: `members` is the member list for
 /etc/etcd/members, and `etcd.env` has the settings for /etc/default/etcd.";
@@ -32,7 +32,7 @@ pub fn program() -> Program {
     let commands = vec![
         Command::new(
             "create [NAME=URL...]",
-            "Makes a CA, and certificates for members, root and other users",
+            "Creates a CA, and certificates for members, root and other users",
             |m| create(m).map_err(failure),
         )
         .long(CREATE)
@@ -40,7 +40,7 @@ pub fn program() -> Program {
         .flags(new.clone()),
         Command::new(
             "add [NAME=URL...]",
-            "Makes certificates for more members and users, and keeps those that exist",
+            "Creates certificates for more members and users, and keeps those that exist",
             |m| add(m).map_err(failure),
         )
         .example("  etch certs add m4=https://10.0.0.14:2380\n  etch certs add --user billing")
