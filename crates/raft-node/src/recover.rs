@@ -340,6 +340,7 @@ impl Recovery {
         let batch = wal::Batch { entries: first.clone(), hard_state: (commit > 0).then(founded) };
         // Any existing WAL is blank at this point, so removing it loses nothing.
         wal::remove(disk.as_ref(), &self.wal_dir)?;
+        self.forget_restore_id(disk.as_ref())?;
         let mut wal = Wal::create(Arc::clone(disk), &self.wal_dir, &metadata, self.wal)?;
         wal.append(&batch)?;
         wal.sync()?;

@@ -223,6 +223,10 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 		t.Errorf("doctor: %+v", d)
 	}
 	harness.EndsWith(t, s, "is older than the restore")
+	harness.Fine(t, os.Symlink(old, filepath.Join(s.Dir, "member", "wal")))
+	s.Args = nil
+	harness.EndsWith(t, s, "is older than the restore")
+	harness.Fine(t, os.Remove(filepath.Join(s.Dir, "member", "wal")))
 	s.Args = []string{"--wal-dir=" + restored}
 	s.Start(t)
 	hasKey(t, s, "a")

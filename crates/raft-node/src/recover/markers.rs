@@ -35,6 +35,11 @@ impl Recovery {
         Ok(text.and_then(|text| u64::from_str_radix(text.trim_end(), 16).ok()))
     }
 
+    /// Durably deletes the number of a restore whose log and database are gone.
+    pub(super) fn forget_restore_id(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+        set(disk, &self.snap_dir.join(RESTORE_ID), false)
+    }
+
     /// Whether the previous start had `--force-new-cluster`.
     pub fn was_forced(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
         exists(disk, &self.member_dir().join(FORCED))

@@ -26,7 +26,9 @@ impl Recovery {
         }
         let restored = unused_restore(disk, &place).ok()??;
         let database = backend::open_read_only(disk, &self.snap_dir.join(DATABASE)).ok()?;
+        let id = self.log_metadata(disk).and_then(|RestoreId { id }| id);
         let is_other = match unused_restore(disk, &self.wal_dir) {
+            _ if id.is_some() && id == self.restore_id(disk).ok()? => false,
             Ok(found) => found.as_ref() != Some(&restored),
             Err(error) => error.is_damage(),
         };
@@ -41,7 +43,7 @@ impl Recovery {
         log_start: u64,
         applied: u64,
     ) -> Result<(), RecoverError> {
-        if applied == 0 || self.wal_dir == self.member_dir().join("wal") {
+        if applied == 0 {
             return Ok(());
         }
         // Lossy: a directory that cannot be read is no evidence of a restore.
@@ -52,7 +54,7 @@ impl Recovery {
         };
         // The log of any restore records the restore's snapshot. The log of an earlier restore has the same snapshot, so
         // only the ID tells them apart.
-        let lacks_snapshot = log_start == 0 && names.iter().any(is_of_restore);
+        let has_snapshot = names.iter().any(is_of_restore);
         let is_of_other_restore = match (self.restore_id(disk)?, self.log_metadata(disk)) {
             (_, None) => false,
             (Some(own), Some(RestoreId { id })) => id != Some(own),
@@ -61,7 +63,12 @@ impl Recovery {
                 id.is_some() && names.contains(&format!("{TERM:016x}-{applied:016x}.snap"))
             }
         };
-        if !lacks_snapshot && !is_of_other_restore {
+        // An old log can be in `member/wal` only through a link or a copy, so that needs more evidence.
+        let is_old = match self.wal_dir == self.member_dir().join("wal") {
+            true => is_of_other_restore && has_snapshot,
+            false => is_of_other_restore || (has_snapshot && log_start == 0),
+        };
+        if !is_old {
             return Ok(());
         }
         Err(RecoverError::Refused(format!(
