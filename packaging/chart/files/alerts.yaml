@@ -233,10 +233,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a database commit takes {{ $value | humanizeDuration }} (99th percentile)"
 
+      # A throttled member answers late, so the other members measure slow round trips too.
       - alert: EtchSlowPeer
         expr: |
           histogram_quantile(0.99, sum by (job, namespace, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
-            unless on (job, namespace, instance) avg_over_time(etch_cpu_throttled_percent[5m]) >= 25
+            unless on (job, namespace) avg_over_time(etch_cpu_throttled_percent[5m]) >= 25
         for: 10m
         labels: {severity: warning}
         annotations:
