@@ -7,9 +7,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
-OUTSIDE = ['.fingerprint/bytes-1/lib-bytes', 'build/zstd-sys-1/out/libzstd.a', 'deps/libbytes-1.rlib']
-OWN = ['.fingerprint/etch-1/bin-etch', '.fingerprint/xtask-1/bin-xtask', 'deps/libetch_disk-1.rlib', 'deps/it-1', 'etch',
-       '.fingerprint/protobuf-build-1/lib', 'deps/libprotobuf_build-1.rlib', 'build/raft-proto-1/output', 'deps/libraft-1.rlib']
+OUTSIDE = ['build/bytes/1/fingerprint/lib-bytes', 'build/bytes/1/out/libbytes-1.rlib', 'build/zstd-sys/1/out/libzstd.a']
+OWN = ['build/etch/1/out/etch', 'build/xtask/1/out/xtask', 'build/etch-disk/1/out/libetch_disk-1.rlib', 'etch',
+       'build/protobuf-build/1/fingerprint/lib', 'build/raft-proto/1/run/stdout', 'build/raft/1/out/libraft-1.rlib']
 MODIFIED_NS = 1_700_000_000_123_456_789
 
 
@@ -52,11 +52,11 @@ class Cache(unittest.TestCase):
     def test_a_build_of_the_workspace_alone_is_not_saved_again(self):
         self.save()
         self.restore()
-        self.build([*OWN, 'deps/it-1.d'], MODIFIED_NS + 1)
+        self.build([*OWN, 'build/etch-client/1/out/it-1.d'], MODIFIED_NS + 1)
         self.assertEqual(self.call('save'), 'cache: debug is up to date\n')
 
     def test_a_new_or_rebuilt_outside_crate_replaces_the_entry(self):
-        for name in '.fingerprint/bytes-2/lib-bytes', OUTSIDE[0]:
+        for name in 'build/bytes/2/fingerprint/lib-bytes', OUTSIDE[0]:
             self.save()
             self.restore()
             self.build([name], MODIFIED_NS + 1)

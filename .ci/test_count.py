@@ -8,7 +8,7 @@ import unittest
 from pathlib import Path
 
 PASSED = 'exit status of the step: 0'
-RUNNING = '     Running unittests src/lib.rs (target/debug/deps/a-1)'
+RUNNING = '     Running unittests src/lib.rs (target/debug/build/a/1/out/a-1)'
 
 
 def go(action, test, output=''):

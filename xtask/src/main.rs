@@ -19,6 +19,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::anyhow;
+// These dependencies only select features: see `Cargo.toml`.
+#[cfg(test)]
+use {etch_sim as _, loom as _, prost_build as _, tokio as _};
 
 const HELP: &str = "\
 cargo xtask CHORE

@@ -16,47 +16,58 @@ macro_rules! package {
 
 package!(
     /// Keys with their values, and events.
-    mvccpb, "mvccpb.rs"
+    mvccpb,
+    "mvccpb.rs"
 );
 package!(
     /// Users, roles, permissions.
-    authpb, "authpb.rs"
+    authpb,
+    "authpb.rs"
 );
 package!(
     /// Raft requests that set member attributes, the cluster version and the downgrade state.
-    membershippb, "membershippb.rs"
+    membershippb,
+    "membershippb.rs"
 );
 package!(
     /// The client API, and the raft entry's content.
-    etcdserverpb, "etcdserverpb.rs"
+    etcdserverpb,
+    "etcdserverpb.rs"
 );
 package!(
     /// The lock service.
-    v3lockpb, "v3lockpb.rs"
+    v3lockpb,
+    "v3lockpb.rs"
 );
 package!(
     /// The election service.
-    v3electionpb, "v3electionpb.rs"
+    v3electionpb,
+    "v3electionpb.rs"
 );
 package!(
     /// Raft's messages and its state on disk. Its constructors are in [`crate::stored`].
-    raftpb, "raftpb.rs"
+    raftpb,
+    "raftpb.rs"
 );
 package!(
     /// Records of the write-ahead log. Its constructors are in [`crate::stored`].
-    walpb, "walpb.rs"
+    walpb,
+    "walpb.rs"
 );
 package!(
     /// The envelope of a `.snap` file. Its constructor is in [`crate::stored`].
-    snappb, "snappb.rs"
+    snappb,
+    "snappb.rs"
 );
 package!(
     /// etch's own Ledger service, which reports a member's storage use and traffic.
-    etchpb, "etchpb.rs"
+    etchpb,
+    "etchpb.rs"
 );
 package!(
     /// The stored form of leases, and the lease messages between peers.
-    leasepb, "leasepb.rs"
+    leasepb,
+    "leasepb.rs"
 );
 
 /// gRPC's own packages.
@@ -65,7 +76,8 @@ pub mod grpc {
     pub mod health {
         package!(
             /// Version 1 of the health service.
-            v1, "grpc.health.v1.rs"
+            v1,
+            "grpc.health.v1.rs"
         );
     }
 }

@@ -192,7 +192,7 @@ impl Pruning<'_> {
         unrecorded.as_ref().map(record).transpose()?;
         // Even a timeline without bases keeps its newest marker, at which the listings begin.
         let is_emptied = segments > 0 && old.len() == bases.len() && range.end.is_ok();
-        let last_floor = Some(final_floor(range.last())).filter(|_| is_emptied);
+        let last_floor = is_emptied.then_some(final_floor(range.last()));
         last_floor.as_ref().map(record).transpose()?;
         let newest = new_floor.or(names.floor()).max(last_floor);
         let floors = names.floors.iter().filter(|old| Some(**old) < newest);

@@ -42,7 +42,7 @@
 //! # Spans and metrics
 //!
 //! The client creates `tracing` spans at the level debug: `etch_client.call`, `etch_client.dial`, `etch_client.stream` and
-//! `etch_client.open`. It reports these metrics to the recorder of the crate `metrics`:
+//! `etch_client.open`. It reports these metrics to the recorder of the crate `metrics` 0.25:
 //!
 //! | Metric | Labels |
 //! |---|---|

@@ -12,9 +12,9 @@ use std::time::Duration;
 /// The time between two purges, which return freed memory to the operating system. It is long enough that the
 /// page faults after a purge do not slow a busy server.
 const PURGE_INTERVAL: Duration = Duration::from_secs(2);
-/// The index of mimalloc's option `purge_delay`, and its value in milliseconds. The default of a second
-/// keeps twice the memory under load and after it, and saves no CPU time.
-const PURGE_DELAY: (i32, c_long) = (15, 100);
+/// The value of mimalloc's option `purge_delay`. The default of a second keeps twice the memory under
+/// load and after it, and saves no CPU time.
+const PURGE_DELAY_MS: c_long = 100;
 
 /// Turns off transparent huge pages for this process. If the kernel's mode is `always`, the first
 /// byte that is written in a 2 MiB region would otherwise make the whole region resident.
@@ -41,10 +41,11 @@ pub fn give_back() {
 
 #[allow(unsafe_code, reason = "the allocator's crate has no safe call for it")]
 fn lower_purge_delay() {
-    let (option, ms) = PURGE_DELAY;
     // SAFETY: `mi_option_set` only stores an integer, and may be called from any thread at any
     // time.
-    unsafe { libmimalloc_sys::mi_option_set(option, ms) };
+    unsafe {
+        libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, PURGE_DELAY_MS)
+    };
 }
 
 /// Releases the calling thread's free pages. With `purges`, also purges the shared pool at once.
@@ -79,10 +80,6 @@ mod tests {
             assert!(child.status.success() && report.contains(" 1 passed"), "{report}");
             return;
         }
-        // SAFETY: `mi_option_get` only reads an integer.
-        #[allow(unsafe_code)]
-        let delay = unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY.0) };
-        assert_eq!(delay, 1000, "mimalloc's own: the option is still at its place");
         let blocks: Vec<Vec<u8>> =
             thread::spawn(|| (0..2_000).map(|_| vec![1; 64 << 10]).collect()).join().unwrap();
         let full = anonymous_kib();

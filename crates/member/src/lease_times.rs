@@ -39,11 +39,12 @@ pub fn resume(snap_dir: &Path, index: u64, lessor: &Lessor) {
     let Ok(bytes) = fs::read(&path) else { return };
     let _ = fs::remove_file(path);
     let Some((of, entries)) = bytes.split_first_chunk() else { return };
-    if u64::from_le_bytes(*of) != index || entries.len() % ENTRY_BYTES != 0 {
+    let (entries, []) = entries.as_chunks::<ENTRY_BYTES>() else { return };
+    if u64::from_le_bytes(*of) != index {
         return;
     }
     let word = |at: &[u8]| u64::from_le_bytes(at.try_into().expect("eight bytes"));
-    lessor.resume(entries.chunks_exact(ENTRY_BYTES).map(|entry| {
+    lessor.resume(entries.iter().map(|entry| {
         let (id, ms) = entry.split_at(8);
         (word(id).cast_signed(), word(ms))
     }));

@@ -277,7 +277,7 @@ impl Link {
     }
 
     fn settings(&mut self, payload: &[u8]) {
-        for one in payload.chunks_exact(6) {
+        for one in payload.as_chunks::<6>().0 {
             let value = u32::from_be_bytes([one[2], one[3], one[4], one[5]]);
             if u16::from_be_bytes([one[0], one[1]]) == INITIAL_WINDOW_SIZE {
                 let by = i64::from(value) - self.peer_window;

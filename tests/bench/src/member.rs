@@ -217,6 +217,6 @@ pub fn free_ports(pairs: usize) -> anyhow::Result<(Vec<[u16; 2]>, Vec<TcpListene
     let bind = || TcpListener::bind(("127.0.0.1", 0));
     let held: Vec<TcpListener> = (0..2 * pairs).map(|_| bind()).collect::<Result<_, _>>()?;
     let port = |l: &TcpListener| l.local_addr().map(|a| a.port());
-    let ports = held.chunks_exact(2).map(|pair| Ok([port(&pair[0])?, port(&pair[1])?]));
+    let ports = held.as_chunks().0.iter().map(|[first, second]| Ok([port(first)?, port(second)?]));
     Ok((ports.collect::<anyhow::Result<_>>()?, held))
 }

@@ -1,7 +1,7 @@
 //! The source files of `etch-member` that the loom tests run. They are included by path, so that the
 //! rest of that crate and `etch-cluster` need not be compiled again with loom's types.
 
-#![cfg(all(feature = "models", not(test)))]
+#![cfg(not(test))]
 #![forbid(unsafe_code)]
 
 #[path = "../../../crates/member/src/clock.rs"]

@@ -35,7 +35,7 @@ cargo xtask dist --bin PATH [--busybox PATH] [--out DIR]
                    as Debian's package busybox-static has it)
   --out DIR        where the files go (default: target/dist)
 
-It needs Python 3.11. SOURCE_DATE_EPOCH is the time of all files (default: that of the last commit).
+It needs Python 3.15. SOURCE_DATE_EPOCH is the time of all files (default: that of the last commit).
 ";
 
 /// The version of all crates.

@@ -26,7 +26,8 @@ fn directory() -> PathBuf {
     BUILT
         .get_or_init(|| {
             let here = std::env::current_exe().expect("a path");
-            let built = here.ancestors().nth(2).expect("a target directory").join("examples");
+            let built = here.ancestors().map(|dir| dir.join("examples")).find(|dir| dir.is_dir());
+            let built = built.expect("a target directory");
             let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples");
             let changed = |path: PathBuf| path.metadata().and_then(|m| m.modified()).ok();
             let fresh = |name: &&str| {

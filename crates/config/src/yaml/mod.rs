@@ -153,9 +153,9 @@ impl Builder {
     /// Processes one parser event. Returns the root node once the document is complete.
     fn take(&mut self, event: Event<'_>, line: usize) -> Result<Option<Rc<Node>>, Invalid> {
         let (anchor, node, extent) = match event {
-            Event::Scalar(text, style, anchor, tag) => {
-                let is_text =
-                    style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix() == "str");
+            Event::Scalar { value: text, style, anchor_id: anchor, tag, .. } => {
+                let is_text = !matches!(style, ScalarStyle::Plain { .. })
+                    || tag.is_some_and(|tag| tag.suffix() == "str");
                 let is_null = matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
                 let extent = Extent::leaf(text.len());
                 let value = match is_null && !is_text {
@@ -164,19 +164,19 @@ impl Builder {
                 };
                 (anchor, Rc::new(Node { line, value, is_text }), extent)
             }
-            Event::SequenceStart(_, anchor, _) => {
+            Event::SequenceStart { anchor_id: anchor, .. } => {
                 self.begin(anchor, Node { line, value: Value::List(Vec::new()), is_text: false });
                 return Ok(None);
             }
-            Event::MappingStart(_, anchor, _) => {
+            Event::MappingStart { anchor_id: anchor, .. } => {
                 self.begin(anchor, Node { line, value: Value::Keys(Vec::new()), is_text: false });
                 return Ok(None);
             }
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 let Some(open) = self.open.pop() else { return Ok(None) };
                 (open.anchor, Rc::new(open.node), open.extent)
             }
-            Event::Alias(anchor) => {
+            Event::Alias { anchor_id: anchor, .. } => {
                 let (node, extent) = self.expand(anchor, line)?;
                 (0, node, extent)
             }

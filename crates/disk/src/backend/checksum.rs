@@ -177,9 +177,9 @@ pub(super) fn write_trailer(
     let (body, trailer) = node.split_at_mut(node.len() - TRAILER - sums.len() * SUM);
     let page = Page::parse(body, 0, 0)?;
     let (rows, end) = trailer.split_at_mut(sums.len() * SUM);
-    for (i, (place, old)) in rows.chunks_exact_mut(SUM).zip(sums).enumerate() {
+    for (i, (place, old)) in rows.as_chunks_mut::<SUM>().0.iter_mut().zip(sums).enumerate() {
         let bytes = page.entry(i)?.bytes;
-        place.copy_from_slice(&old.unwrap_or_else(|| crc32c(bytes)).to_le_bytes());
+        *place = old.unwrap_or_else(|| crc32c(bytes)).to_le_bytes();
     }
     end[..SUM].copy_from_slice(&structure_sum(&page)?.to_le_bytes());
     end[SUM..].copy_from_slice(MARK);

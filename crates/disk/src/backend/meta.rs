@@ -106,9 +106,7 @@ impl Meta {
         body[8..12].copy_from_slice(&(self.page_size as u32).to_le_bytes());
         body[12..16].copy_from_slice(&self.flags.to_le_bytes());
         let words = [self.root, self.sequence, self.freelist, self.high, self.txid];
-        for (place, word) in body[16..56].chunks_exact_mut(8).zip(words) {
-            place.copy_from_slice(&word.to_le_bytes());
-        }
+        body[16..56].copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
         let sum = fnv1a(&body[..56]);
         body[56..].copy_from_slice(&sum.to_le_bytes());
         if self.is_sealed {

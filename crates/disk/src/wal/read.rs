@@ -134,8 +134,8 @@ fn misses_sector(record: &[u8], offset: usize) -> bool {
 pub fn is_zero(bytes: &[u8]) -> bool {
     // Compare whole blocks instead of single bytes for speed, because this runs over entire
     // segments.
-    let mut blocks = bytes.chunks_exact(SECTOR);
-    blocks.all(|b| b == [0; SECTOR]) && blocks.remainder().iter().all(|b| *b == 0)
+    let (blocks, rest) = bytes.as_chunks::<SECTOR>();
+    blocks.iter().all(|b| *b == [0; SECTOR]) && rest.iter().all(|b| *b == 0)
 }
 
 /// Returns the offset just past the last nonzero byte.

@@ -105,7 +105,7 @@ impl LargeResponse {
             wanted.min(room - room % WINDOW_MIN)
         };
         let take = |taken: usize| (more(taken) > 0).then(|| taken + more(taken));
-        self.early += taken.fetch_update(Relaxed, Relaxed, take).map_or(0, more);
+        self.early += taken.try_update(Relaxed, Relaxed, take).map_or(0, more);
         (received / 4).min(carried).max(self.early).clamp(WINDOW_MIN, WINDOW_MAX)
     }
 

@@ -219,7 +219,7 @@ impl Memory {
             (limit == 0 || bytes <= most).then(|| reserved.saturating_add(bytes))
         };
         let all = &self.reserved.all;
-        let overdraws = all.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_these).is_err();
+        let overdraws = all.try_update(Ordering::Relaxed, Ordering::Relaxed, with_these).is_err();
         if overdraws {
             if !is_urgent || self.reserved.is_overdrawn.swap(true, Ordering::Acquire) {
                 return None;

@@ -190,7 +190,7 @@ struct CopyPermit(Arc<AtomicUsize>);
 impl CopyPermit {
     fn take(count: &Arc<AtomicUsize>) -> Option<Self> {
         let free = |taken| (taken < COPIES_MAX).then_some(taken + 1);
-        count.fetch_update(Ordering::AcqRel, Ordering::Acquire, free).ok()?;
+        count.try_update(Ordering::AcqRel, Ordering::Acquire, free).ok()?;
         Some(Self(Arc::clone(count)))
     }
 }

@@ -57,7 +57,7 @@ impl Lease {
     /// Records that a pending checkpoint was applied or dropped.
     pub(super) fn settle_checkpoint(&self) {
         let one_less = |pending_checkpoints: u32| pending_checkpoints.checked_sub(1);
-        let _ = self.pending_checkpoints.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less);
+        let _ = self.pending_checkpoints.try_update(Ordering::SeqCst, Ordering::SeqCst, one_less);
     }
 }
 

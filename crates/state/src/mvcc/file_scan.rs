@@ -440,7 +440,7 @@ impl FileScan {
             let main = row.revision.main;
             if open && (main > hasher.compacted || stretch.is_full(room)) {
                 open = false;
-                stretch.end = Some(row.revision).filter(|_| main <= hasher.compacted);
+                stretch.end = (main <= hasher.compacted).then_some(row.revision);
             }
             if main > hasher.to || (!open && stretch.newest.is_empty()) {
                 return Ok(ControlFlow::Break(()));

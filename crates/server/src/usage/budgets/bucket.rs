@@ -50,7 +50,7 @@ impl Bucket {
             let owed = paid_at.max(now).saturating_add(time);
             Some(owed.min(latest.max(paid_at)))
         };
-        let _ = self.paid_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let _ = self.paid_at.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 }
 

@@ -54,7 +54,7 @@ impl<'a> Queued<'a> {
     /// may exceed the bound, so that a request of any size can wait.
     fn new(queue: &'a AtomicU64, bytes: u64, bound: u64) -> Option<Self> {
         let add = |queued| (queued < bound).then_some(queued + bytes);
-        queue.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        queue.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Self(queue, bytes))
     }
 }

@@ -261,7 +261,7 @@ impl Budget {
         let Some(most) = most else { return Ok(None) };
         let one_more = |taken| (taken < most).then_some(taken + 1);
         let count = self.taken.count(what);
-        match count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
+        match count.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
             Ok(_) => Ok(Some(Permit { taken: Arc::clone(&self.taken), what })),
             Err(_) => Err(self.refuse(most, name)),
         }
