@@ -8,19 +8,18 @@ import ctypes
 import glob
 import itertools
 import json
-import os
 import re
 import sys
+import tempfile
 from pathlib import Path
 
 
 def variables(systemd: ctypes.CDLL, contents: bytes) -> dict[str, str]:
     """Parses a file and drops its invalid assignments, as the service manager does."""
     found = ctypes.POINTER(ctypes.c_char_p)()
-    file = os.memfd_create("environment")
-    os.write(file, contents)
-    status = systemd.load_env_file(None, f"/proc/self/fd/{file}".encode(), ctypes.byref(found))
-    os.close(file)
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(contents)
+        status = systemd.load_env_file(None, file.name.encode(), ctypes.byref(found))
     if status < 0 or not found:
         return {}
     systemd.strv_env_clean_with_callback(found, None, None)

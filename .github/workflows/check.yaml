@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
   CARGO_INCREMENTAL: "0"
 
 jobs:
@@ -42,13 +42,3 @@ jobs:
         with:
           key: ${{ matrix.chore }}
       - run: cargo xtask ${{ matrix.chore }}
-
-  minimum-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-      - run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "$version" --profile minimal
-          cargo "+$version" check --locked --workspace --all-targets

@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   nightly:
@@ -27,6 +27,7 @@ jobs:
         run: echo "The booted test needs the repository's variable DEBIAN_MIRROR." && exit 1
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-python@v5
       - run: sudo apt-get update && sudo apt-get install -y busybox-static
       - run: cargo xtask dist --out dist --busybox /usr/bin/busybox
       - run: dpkg-deb -x dist/etch_*.deb unpacked && cargo xtask smoke unpacked/usr/bin/etch
@@ -42,6 +43,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-python@v5
       - run: .ci/macos dist
       - uses: actions/upload-artifact@v4
         with:

@@ -2,7 +2,7 @@
 # Runs the suite of PyPI's etcd3gw, a client of the JSON gateway, which ships in its sdist, against etch.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
-version=2.7.0
+version=2.8.0
 
 python_tools
 if [ ! -d "$work/etcd3gw-$version" ]; then

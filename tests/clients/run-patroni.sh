@@ -5,7 +5,7 @@
 # With SECURE=1 the members have TLS and authentication, and Patroni has a certificate, a password and one prefix.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
-version=${PATRONI_VERSION:-4.1.5}
+version=${PATRONI_VERSION:-4.1.6}
 
 # PostgreSQL refuses to run as root, and another user may not be able to read the checkout.
 dir=$(mktemp -d)

@@ -4,7 +4,7 @@
     tests/upstream/run.py target/release/etch robustness         # one suite
     tests/upstream/run.py target/release/etch e2e CtlV3Version   # the tests that match a pattern
 
-Needs Linux, Go 1.26, Python 3.11, curl, ip and unshare, and either root or user namespaces. Each test has its own
+Needs Linux, Go 1.27, Python 3.15, curl, ip and unshare, and either root or user namespaces. Each test has its own
 network namespace. The suites common and e2e build etcd 3.6, unless ETCD_3_6_BIN names that program.
 
 Run robustness on an idle machine: if hundreds of requests time out, its checker may not finish. A run is repeated

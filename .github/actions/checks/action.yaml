@@ -18,6 +18,14 @@ runs:
       with:
         go-version-file: tests/interop/go.mod
         cache: false
+    - uses: actions/setup-python@v5
+    - uses: actions/setup-node@v4
+      with:
+        node-version-file: tests/console/package.json
+    - uses: actions/setup-java@v4
+      with:
+        distribution: temurin
+        java-version: 25
     - uses: mamba-org/setup-micromamba@v2
     - uses: actions/cache@v4
       with:

@@ -102,8 +102,8 @@ func TestChartAsksForADrainThatTheUserCanOverride(t *testing.T) {
 func TestChartOpensTheReplicaFeedOnlyWithoutCredentials(t *testing.T) {
 	t.Parallel()
 	for values, want := range map[string]bool{
-		"auth.rbac.create=false":                                                               true,
-		"auth.rbac.create=false,readReplicas.count=2":                                          true,
+		"auth.rbac.create=false":                      true,
+		"auth.rbac.create=false,readReplicas.count=2": true,
 		"auth.rbac.create=false,auth.peer.secureTransport=true,auth.peer.useAutoTLS=true":      true,
 		"auth.rbac.create=false,auth.peer.secureTransport=true,auth.peer.existingSecret=peer":  false,
 		"auth.rbac.rootPassword=a,auth.token.privateKey.existingSecret=a,readReplicas.count=2": false,
