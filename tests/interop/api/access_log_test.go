@@ -22,7 +22,7 @@ import (
 func accessLines(t testing.TB, path string) []string {
 	t.Helper()
 	var lines []string
-	for _, line := range strings.Split(strings.TrimSpace(string(harness.OK[[]byte](t)(os.ReadFile(path)))), "\n") {
+	for line := range strings.SplitSeq(strings.TrimSpace(string(harness.OK[[]byte](t)(os.ReadFile(path)))), "\n") {
 		fields := map[string]any{}
 		if err := json.Unmarshal([]byte(line), &fields); err != nil {
 			t.Fatalf("%v: %s", err, line)

@@ -488,12 +488,10 @@ func TestLoginStorm(t *testing.T) {
 	var wg sync.WaitGroup
 	outcomes := make(chan string, 600)
 	for i := range 600 {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			_, err := pb.NewAuthClient(side.Conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: fmt.Sprint("user", i), Password: "guess"})
 			outcomes <- harness.ErrText(err)
-		}()
+		})
 	}
 	for i := range 200 {
 		side.Must(t, root, "KV/Put", harness.Put("a", fmt.Sprint(i)))

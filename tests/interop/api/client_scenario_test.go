@@ -140,14 +140,12 @@ func runBoth(t *testing.T, program string, members int, list []scenario, rust ru
 		// An election is what a fault makes, not a slow machine.
 		w := newWorld(t, program, members, 2*time.Second)
 		w.isScripted, worlds[i] = true, w
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for _, s := range list {
 				w.reset(t)
 				written[i] = append(written[i], run(t, w, s))
 			}
-		}()
+		})
 	}
 	wg.Wait()
 	for i, s := range list {

@@ -133,9 +133,7 @@ type probe struct {
 func startProbe(t testing.TB, s *harness.Server) *probe {
 	p := &probe{stop: make(chan struct{})}
 	kv := pb.NewKVClient(harness.Dial(t, s))
-	p.done.Add(1)
-	go func() {
-		defer p.done.Done()
+	p.done.Go(func() {
 		for n := 0; ; n++ {
 			select {
 			case <-p.stop:
@@ -150,7 +148,7 @@ func startProbe(t testing.TB, s *harness.Server) *probe {
 			p.asked.Add(1)
 			p.worst.Store(max(p.worst.Load(), int64(time.Since(began))))
 		}
-	}()
+	})
 	t.Cleanup(func() { p.end() })
 	return p
 }
@@ -189,9 +187,7 @@ func attack(t *testing.T, s *harness.Server, name string, peak, after int, do fu
 		highest := before
 		stop := make(chan struct{})
 		var watching sync.WaitGroup
-		watching.Add(1)
-		go func() {
-			defer watching.Done()
+		watching.Go(func() {
 			for {
 				select {
 				case <-stop:
@@ -200,7 +196,7 @@ func attack(t *testing.T, s *harness.Server, name string, peak, after int, do fu
 					highest = max(highest, s.OwnMemory(t))
 				}
 			}
-		}()
+		})
 		began := time.Now()
 		t.Run("attack", do)
 		took := time.Since(began)
@@ -328,14 +324,12 @@ func controlFloods(t *testing.T, s *harness.Server) {
 			if _, err := f.open(harness.Services+"Watch/Watch", grpcFrame(watch), false); err != nil {
 				t.Fatal(err)
 			}
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				floods(t, f, func() error { _, err := f.Write(flood); return err })
 				if t.Failed() {
 					t.Log(name)
 				}
-			}()
+			})
 		}
 	}
 	wg.Wait()
@@ -368,8 +362,7 @@ func headerFloods(t *testing.T, s *harness.Server) {
 	for _, do := range []func(*foe){endless, empty, bomb} {
 		for range 20 {
 			f := newFoe(t, s)
-			wg.Add(1)
-			go func() { defer wg.Done(); do(f) }()
+			wg.Go(func() { do(f) })
 		}
 	}
 	wg.Wait()
@@ -416,14 +409,12 @@ func rapidReset(t *testing.T, s *harness.Server) {
 			calls = manyCalls(harness.Services+"Watch/Watch", create)
 		}
 		id := uint32(1)
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			floods(t, f, func() error {
 				_, err := f.Write(calls(&id, 1000, true))
 				return err
 			})
-		}()
+		})
 	}
 	wg.Wait()
 }
@@ -474,9 +465,7 @@ func unfinished(t *testing.T, s *harness.Server) {
 				}
 			}
 		}()
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			until := time.Now().Add(6 * time.Second)
 			f.SetWriteDeadline(until)
 			for range 400 {
@@ -495,7 +484,7 @@ func unfinished(t *testing.T, s *harness.Server) {
 					return
 				}
 			}
-		}()
+		})
 	}
 	wg.Wait()
 }
@@ -505,9 +494,7 @@ func idle(t *testing.T, s *harness.Server, n int) {
 	hello := greeting()
 	var wg sync.WaitGroup
 	for range 20 {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for range n / 20 {
 				c, err := net.Dial("tcp", s.Endpoint())
 				if err != nil {
@@ -519,7 +506,7 @@ func idle(t *testing.T, s *harness.Server, n int) {
 					t.Error(err)
 				}
 			}
-		}()
+		})
 	}
 	wg.Wait()
 	// One that comes after all of them is served as well.
@@ -535,16 +522,14 @@ func writeMuch(t *testing.T, s *harness.Server, n, size int) {
 	value := strings.Repeat("v", size)
 	var wg sync.WaitGroup
 	for w := range 8 {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for i := w; i < n; i += 8 {
 				if _, err := kv.Put(harness.Timeout(), harness.Put(fmt.Sprintf("much/%04d", i%500), value)); err != nil {
 					t.Error(err)
 					return
 				}
 			}
-		}()
+		})
 	}
 	wg.Wait()
 }
@@ -590,9 +575,7 @@ func TestManyLeases(t *testing.T) {
 		for range conns {
 			f := newFoe(t, s)
 			calls := manyCalls(harness.Services+"Lease/LeaseGrant", grpcFrame(&pb.LeaseGrantRequest{TTL: 100_000}))
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				id := uint32(1)
 				in := bufio.NewReaderSize(f.Conn, 1<<16)
 				for range all / conns / batch {
@@ -605,7 +588,7 @@ func TestManyLeases(t *testing.T) {
 						return
 					}
 				}
-			}()
+			})
 		}
 		wg.Wait()
 	})

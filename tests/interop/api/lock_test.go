@@ -147,9 +147,7 @@ func TestLocksGoInOrder(t *testing.T) {
 	var done sync.WaitGroup
 	for i := range waiting {
 		lease := harness.NewLease(t, c, 600)
-		done.Add(1)
-		go func() {
-			defer done.Done()
+		done.Go(func() {
 			r, err := l.Lock(context.Background(), &lpb.LockRequest{Name: []byte("o"), Lease: lease})
 			if err != nil {
 				t.Error(err)
@@ -159,7 +157,7 @@ func TestLocksGoInOrder(t *testing.T) {
 			if _, err := l.Unlock(context.Background(), &lpb.UnlockRequest{Key: r.Key}); err != nil {
 				t.Error(err)
 			}
-		}()
+		})
 		harness.AwaitKeys(t, c, "o/", int64(i)+2)
 	}
 	select {

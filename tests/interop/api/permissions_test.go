@@ -326,8 +326,7 @@ func seed(s *harness.Side, t testing.TB, root string) {
 func both(p *harness.Pair, f func(*harness.Side)) {
 	var wg sync.WaitGroup
 	for _, s := range []*harness.Side{p.A, p.B} {
-		wg.Add(1)
-		go func() { defer wg.Done(); f(s) }()
+		wg.Go(func() { f(s) })
 	}
 	wg.Wait()
 }

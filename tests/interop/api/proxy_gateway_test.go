@@ -228,7 +228,7 @@ func TestGatewayIdleConnectionsAreSmall(t *testing.T) {
 		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/smaps_rollup", g.Cmd.Process.Pid))
 		harness.Fine(t, err)
 		var kib int
-		for _, line := range strings.Split(string(text), "\n") {
+		for line := range strings.SplitSeq(string(text), "\n") {
 			fmt.Sscanf(line, "Pss_Anon: %d kB", &kib)
 		}
 		return kib

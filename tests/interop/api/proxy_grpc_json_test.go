@@ -201,7 +201,7 @@ func TestGrpcProxyMetricsAreNamedAsEtcds(t *testing.T) {
 	families := func(p *harness.Frontend) map[string]bool {
 		_, text := harness.HTTPGet(t, "http://"+p.Addr+"/proxy/metrics")
 		found := map[string]bool{}
-		for _, line := range strings.Split(text, "\n") {
+		for line := range strings.SplitSeq(text, "\n") {
 			name, value, _ := strings.Cut(line, " ")
 			switch {
 			case strings.HasPrefix(line, "grpc_server_msg_sent") && strings.Contains(line, "stream"):

@@ -75,7 +75,7 @@ func TestGrpcProxyCarriesClients(t *testing.T) {
 func metric(f *harness.Frontend, t testing.TB, name string) string {
 	t.Helper()
 	_, text := harness.HTTPGet(t, "http://"+f.Addr+"/proxy/metrics")
-	for _, line := range strings.Split(text, "\n") {
+	for line := range strings.SplitSeq(text, "\n") {
 		if value, found := strings.CutPrefix(line, name+" "); found {
 			return value
 		}

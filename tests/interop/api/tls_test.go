@@ -33,7 +33,7 @@ import (
 // rejections are the log's lines about connections that were not let in, each as a map.
 func rejections(s *harness.Server, endpoint string) []map[string]any {
 	var found []map[string]any
-	for _, line := range strings.Split(s.Log.String(), "\n") {
+	for line := range strings.SplitSeq(s.Log.String(), "\n") {
 		var fields map[string]any
 		if json.Unmarshal([]byte(line), &fields) == nil && fields["msg"] == "rejected connection on "+endpoint+" endpoint" {
 			found = append(found, fields)

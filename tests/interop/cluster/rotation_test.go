@@ -141,7 +141,7 @@ func (r *rotation) page(t testing.TB, url string, id harness.Identity) (string, 
 func (r *rotation) untrusted(t testing.TB, url, endpoint string) int {
 	t.Helper()
 	text := harness.OK[string](t)(r.page(t, url, r.shown))
-	for _, line := range strings.Split(text, "\n") {
+	for line := range strings.SplitSeq(text, "\n") {
 		if value, found := strings.CutPrefix(line, fmt.Sprintf("etch_tls_untrusted_connections{endpoint=%q} ", endpoint)); found {
 			return harness.OK[int](t)(strconv.Atoi(value))
 		}

@@ -189,8 +189,7 @@ func TestVoterThatNeverComes(t *testing.T) {
 			out string
 		}{}
 		open[s.Program] = w
-		w.Add(1)
-		go func() { defer w.Done(); w.out = watchUntilEnd(s, true, harness.Patience) }()
+		w.Go(func() { w.out = watchUntilEnd(s, true, harness.Patience) })
 		harness.Until(t, "the watch has its event", harness.Holds(func() bool {
 			_, values := s.Families(t)
 			return values["etcd_debugging_mvcc_watcher_total"] == "1" && values["etcd_debugging_mvcc_slow_watcher_total"] == "0"

@@ -24,13 +24,11 @@ func Concurrently(t testing.TB, n int, step func(i int) error) {
 	failures := make(chan error, n)
 	var wg sync.WaitGroup
 	for i := range n {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			if err := step(i); err != nil {
 				failures <- err
 			}
-		}()
+		})
 	}
 	wg.Wait()
 	if failed := len(failures); failed > 0 {
@@ -75,8 +73,7 @@ func Next(t testing.TB, w clientv3.WatchChan) clientv3.WatchResponse {
 
 // Repeated says whether clients repeat a call that failed so: it did not come through, or nobody knows.
 func Repeated(err error) bool {
-	var known rpctypes.EtcdError
-	if errors.As(err, &known) {
+	if known, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		return known.Code() == codes.Unavailable
 	}
 	if errors.Is(err, context.DeadlineExceeded) {

@@ -116,7 +116,7 @@ type Line struct{ Words, Stdin string }
 // splitLine cuts a line into words. ~ stands for a space within one.
 func splitLine(words string) []string {
 	var out []string
-	for _, w := range strings.Fields(words) {
+	for w := range strings.FieldsSeq(words) {
 		out = append(out, strings.ReplaceAll(strings.ReplaceAll(w, "''", ""), "~", " "))
 	}
 	return out

@@ -115,7 +115,7 @@ func Spoken(t testing.TB, program string, words ...string) string {
 	defer ctx.Stop()
 	out, _ := cmd.CombinedOutput()
 	var kept []string
-	for _, line := range strings.Split(strings.TrimSpace(string(out)), "\n") {
+	for line := range strings.SplitSeq(strings.TrimSpace(string(out)), "\n") {
 		// etch has further flags, and retries sooner.
 		line = strings.Replace(line, "failed endpoints (default 1s)", "failed endpoints (default 1m0s)", 1)
 		if !strings.HasPrefix(line, "{\"level\"") && !strings.Contains(line, "--drain-timeout") && !strings.Contains(line, "--threads") {

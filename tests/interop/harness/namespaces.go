@@ -132,7 +132,7 @@ func (s Zone) Answer(query []byte) ([]byte, error) {
 	}
 	asked := m.Questions[0]
 	reply := dnsmessage.Message{
-		Header:    dnsmessage.Header{ID: m.ID, Response: true, Authoritative: true, RecursionAvailable: true, RCode: dnsmessage.RCodeNameError},
+		ID: m.ID, Response: true, Authoritative: true, RecursionAvailable: true, RCode: dnsmessage.RCodeNameError,
 		Questions: m.Questions,
 	}
 	name := strings.TrimSuffix(strings.ToLower(asked.Name.String()), ".")

@@ -36,7 +36,7 @@ func TestingEtcd() bool { return Programs["etch"] == Programs["etcd"] }
 func (s *Server) Lines(t testing.TB, message string, leftOut ...string) []string {
 	t.Helper()
 	var found []string
-	for _, line := range strings.Split(s.Log.String(), "\n") {
+	for line := range strings.SplitSeq(s.Log.String(), "\n") {
 		fields := map[string]any{}
 		if json.Unmarshal([]byte(line), &fields) != nil || fields["msg"] != message {
 			continue

@@ -95,9 +95,7 @@ func WriteSome(t testing.TB, s *Side, turn int) {
 	}
 	var wg sync.WaitGroup
 	for c := range 6 {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for i := range 60 {
 				r := Put(fmt.Sprintf("k%d-%02d", c, (i+turn*7)%30), fmt.Sprintf("turn %d of %s: %s", turn, s.Program, strings.Repeat("x", i*i%900)))
 				if i%5 == 0 {
@@ -111,7 +109,7 @@ func WriteSome(t testing.TB, s *Side, turn int) {
 					check(s.Call("KV/Txn", Txn(nil, Ops(OpPut(Put(fmt.Sprintf("t%d-%d", c, i), "a")), OpPut(Put(fmt.Sprintf("u%d-%d", c, i), "b")), OpDel(Del(fmt.Sprintf("t%d-%d", c, i-13), ""))), nil)))
 				}
 			}
-		}()
+		})
 	}
 	wg.Wait()
 	check(s.Call("Lease/LeaseRevoke", &pb.LeaseRevokeRequest{ID: base + 1}))

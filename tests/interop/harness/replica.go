@@ -170,11 +170,11 @@ func PutValue(t *testing.T, client *clientv3.Client, key, value string, options 
 // ReadsValue checks the first answer to a read. An empty value stands for no key.
 func ReadsValue(t *testing.T, client *clientv3.Client, key, want string, options ...clientv3.OpOption) {
 	t.Helper()
-	got := ""
+	var got strings.Builder
 	for _, kv := range Retried(t, "a get of "+key, func() (*clientv3.GetResponse, error) { return client.Get(Timeout(), key, options...) }).Kvs {
-		got += string(kv.Value)
+		got.WriteString(string(kv.Value))
 	}
-	if got != want {
-		t.Fatalf("%s is %q, not %q", key, got, want)
+	if got.String() != want {
+		t.Fatalf("%s is %q, not %q", key, got.String(), want)
 	}
 }

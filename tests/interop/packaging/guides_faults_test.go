@@ -85,7 +85,7 @@ func checkMemberFault(t *testing.T, fault memberFault, goCommand exampleCommand)
 		if fault.signal == 0 && example.name() == "etchctl-watches" {
 			continue // watches.md says that this command exits.
 		}
-		r := &longRun{longExample: example, root: example.name() + "/", guideRun: guideRun{t: t, client: client}}
+		r := &longRun{longExample: example, root: example.name() + "/", t: t, client: client}
 		r.command = []string{"env", "-C", c.dir, "GUIDE_ROOT=" + r.root}
 		if command := commands[r.program]; command != nil {
 			r.command = append(r.command, command("secure-"+r.page, c.port)...)

@@ -119,15 +119,13 @@ func (l *ledger) life(t *testing.T, s *harness.Server, conn *grpc.ClientConn, af
 	var wg sync.WaitGroup
 	kv := pb.NewKVClient(conn)
 	for writer := range 8 {
-		wg.Add(1)
-		go func() {
-			defer wg.Done()
+		wg.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				if l.write(ctx, kv, writer, n) != nil {
 					return
 				}
 			}
-		}()
+		})
 	}
 	if compactAt > 0 {
 		go kv.Compact(ctx, &pb.CompactionRequest{Revision: compactAt})

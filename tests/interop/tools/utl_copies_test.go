@@ -100,7 +100,7 @@ func TestInspectNoticesAnotherInstallation(t *testing.T) {
 	for _, keys := range []string{"kept a a a a a a a a", "b b b"} {
 		_, client := harness.Etch(t)
 		var revision int64
-		for _, key := range strings.Fields(keys) {
+		for key := range strings.FieldsSeq(keys) {
 			revision = harness.PutValue(t, client, key, "")
 		}
 		harness.OK[*clientv3.CompactResponse](t)(client.Compact(harness.Timeout(), revision, clientv3.WithCompactPhysical()))
