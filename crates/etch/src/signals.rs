@@ -22,9 +22,6 @@ use signal_hook::low_level::emulate_default_handler;
 /// a write beyond the file size limit returns an error.
 const IGNORED: [i32; 7] = [SIGALRM, SIGIO, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ];
 
-/// The exit status when a signal terminates the process while it is PID 1, as in Go.
-const ENDED_BY_SIGNAL: i32 = 2;
-
 static ALWAYS: AtomicBool = AtomicBool::new(true);
 static NOTICED: AtomicBool = AtomicBool::new(false);
 
@@ -35,14 +32,15 @@ pub fn as_in_go() {
         let _ = register(signal, &NOTICED);
     }
     if is_first() {
-        for (signal, condition) in [
-            (SIGABRT, &ALWAYS),
-            (SIGHUP, &ALWAYS),
-            (SIGQUIT, &ALWAYS),
-            (SIGINT, &END_THE_PROCESS),
-            (SIGTERM, &END_THE_PROCESS),
+        // Go treats the first two signals as a crash, and reports the others as a shell does.
+        for (signal, status, condition) in [
+            (SIGABRT, 2, &ALWAYS),
+            (SIGQUIT, 2, &ALWAYS),
+            (SIGHUP, 128 + SIGHUP, &ALWAYS),
+            (SIGINT, 128 + SIGINT, &END_THE_PROCESS),
+            (SIGTERM, 128 + SIGTERM, &END_THE_PROCESS),
         ] {
-            let _ = register_conditional_shutdown(signal, ENDED_BY_SIGNAL, condition);
+            let _ = register_conditional_shutdown(signal, status, condition);
         }
     }
 }
