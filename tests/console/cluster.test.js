@@ -102,7 +102,7 @@ test('a watch shows values and differences, but no Secret', async () => {
   await page.getByText('Changes appear here').waitFor();
   // The watch begins after the list that is read now.
   const changes = page.getByRole('table', { name: 'Changes' });
-  for (const end = Date.now() + 60_000; !(await changes.isVisible()) && Date.now() < end; ) {
+  for (const end = Date.now() + 60_000; !(await changes.isVisible()) && Date.now() < end;) {
     await first.put('mode', 'slow');
   }
   await first.put('json-secret', '{"apiVersion":"v1","kind":"Secret","data":{"password":"aHVudGVyMg=="}}');

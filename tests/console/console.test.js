@@ -530,7 +530,7 @@ test('plots have a past when the page is opened', async () => {
   await requests.getByRole('group').focus();
   await page.keyboard.press('Home');
   const writes = requests.getByText(/Writes [1-9]\S*\/s/);
-  for (const end = Date.now() + 20_000; !(await writes.isVisible()) && Date.now() < end; ) {
+  for (const end = Date.now() + 20_000; !(await writes.isVisible()) && Date.now() < end;) {
     await page.keyboard.press('ArrowRight');
   }
   await writes.waitFor();

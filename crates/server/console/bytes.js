@@ -59,7 +59,7 @@ export function show(bytes) {
     return visible(text);
   }
   let [out, start] = ['', 0];
-  for (let at = 0; at < bytes.length; ) {
+  for (let at = 0; at < bytes.length;) {
     const length = [4, 3, 2, 1].find((n) => at + n <= bytes.length && isLetter(bytes.subarray(at, at + n)));
     if (!length) {
       out += visible(decoder.decode(bytes.subarray(start, at))) + escaped(bytes.subarray(at, at + 1));
