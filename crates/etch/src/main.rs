@@ -50,6 +50,7 @@ fn main() -> ExitCode {
         Component::Certs(words) => return tool::run(certs::program(), words),
         Component::Demo(words) => return tool::run(demo::program(), words),
         Component::Ctl(name, skip) => {
+            memory::allow_huge_pages();
             return ExitCode::from(etch_ctl::run(
                 ctl::program(name),
                 std::env::args_os().skip(skip),
@@ -74,7 +75,6 @@ fn main() -> ExitCode {
 
 /// Prepares the process for running the server or a proxy.
 fn prepare_service() {
-    memory::disable_huge_pages();
     panics::install_hook();
     signals::reap();
     memory::give_back();

@@ -1,6 +1,6 @@
-//! Keeps the memory of a server or proxy small: turns off transparent huge pages, and returns freed
-//! memory to the system when a burst is over. The allocator returns memory only during later
-//! allocations, so an idle server would keep the memory of its busiest second.
+//! Keeps the memory of a server or proxy small: returns freed memory to the system when a burst is
+//! over. The allocator returns memory only during later allocations, so an idle server would keep
+//! the memory of its busiest second.
 //!
 //! Each thread releases its own free pages to the allocator's shared pool (`etch_os::allocator`).
 //! The purge thread returns that pool to the system.
@@ -16,14 +16,13 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 /// load and after it, and saves no CPU time.
 const PURGE_DELAY_MS: c_long = 100;
 
-/// Turns off transparent huge pages for this process. If the kernel's mode is `always`, the first
-/// byte that is written in a 2 MiB region would otherwise make the whole region resident.
+/// Allows transparent huge pages again, for a tool that runs the user's commands.
 ///
-/// Child processes inherit the setting, so a tool that runs the user's commands must not call this.
-pub fn disable_huge_pages() {
-    // A sandbox may forbid the call. The process then only needs more memory.
+/// The allocator turns them off for the process before `main`, and child processes inherit that setting.
+pub fn allow_huge_pages() {
+    // A sandbox that forbids the call has forbidden the allocator's call too.
     #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
 }
 
 /// Lowers the purge delay and starts the purge thread. The server works without that thread, so a failure to
