@@ -26,6 +26,9 @@ var jsonMask = regexp.MustCompile(`"(cluster_id|member_id|raft_term|leader|dbSiz
 var jsonMember = regexp.MustCompile(`"(ID)":"[0-9]{12,}"`)
 var jsonURLs = regexp.MustCompile(`127\.0\.0\.1:[0-9]+`)
 
+// jsonStringError matches the errors in a string, which Go 1.27 words differently than the release of etcd and than etch.
+var jsonStringError = regexp.MustCompile(`invalid (character|escape sequence) \S+ in (string[a-z ]*|\\\\u hexadecimal character escape)`)
+
 // plainJSON is an answer as it is compared.
 func plainJSON(body string) string {
 	body = strings.ReplaceAll(body, "\u00a0", " ")
@@ -42,6 +45,7 @@ func plainJSON(body string) string {
 		out.WriteByte(c)
 	}
 	body = jsonMask.ReplaceAllString(out.String(), `"$1":…`)
+	body = jsonStringError.ReplaceAllString(body, "invalid string")
 	body = jsonMember.ReplaceAllString(body, `"$1":…`)
 	return jsonURLs.ReplaceAllString(body, "ADDRESS")
 }
