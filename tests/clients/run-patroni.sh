@@ -13,7 +13,7 @@ trap 'rm -rf "$dir"' EXIT
 chmod 755 "$dir"
 python=$(PATH=/usr/bin:$PATH command -v python3)
 python3 -m pip --python "$python" install --quiet --disable-pip-version-check --root-user-action=ignore \
-  --target "$dir/python" "patroni[etcd3]==$version" psycopg2-binary
+  --target "$dir/python" "patroni[etcd3]==$version" psycopg2-binary idna
 
 postgres=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -1)
 if [ ! -x "$postgres/initdb" ]; then

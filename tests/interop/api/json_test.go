@@ -324,9 +324,9 @@ func TestJSONWatch(t *testing.T) {
 		body, more := io.Pipe()
 		defer more.Close()
 		go fmt.Fprintf(more, `{"create_request":{"key":%q,"range_end":%q,"prev_kv":true}}`, harness.B64("w"), harness.B64("x"))
-		req, _ := http.NewRequest("POST", "http://"+s.Endpoint()+"/v3/watch", body)
-		// Without this Go's server reads all of a request before it says a word.
-		req.Header.Set("Expect", "100-continue")
+		req, _ := http.NewRequestWithContext(harness.Timeout(), "POST", "http://"+s.Endpoint()+"/v3/watch", body)
+		// On a connection that it keeps, Go's server reads the whole request before it responds.
+		req.Close = true
 		r, err := http.DefaultClient.Do(req)
 		if err != nil {
 			return err.Error()
@@ -350,7 +350,7 @@ func TestJSONWatch(t *testing.T) {
 	})
 }
 
-// Who has not said Expect is answered all the same before its request ends; etcd waits for the end.
+// On a connection that stays open, etch also responds before the request ends. etcd waits for the end.
 func TestJSONWatchAnswersWhileItIsAsked(t *testing.T) {
 	t.Parallel()
 	if harness.Between == "gateway" && strings.Contains(harness.Behind, "etcd") {
