@@ -6,7 +6,10 @@
 export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
 
 # For the pages' hidden commands: the server dies, and its data is gone.
-lose_disk() { systemctl kill -s KILL etch && systemctl stop etch && rm -r /var/lib/etcd; }
+lose_disk() {
+  # On a slow machine, systemd restarts the service before the stop. That restart must not count.
+  systemctl kill -s KILL etch && systemctl stop etch && systemctl reset-failed etch && rm -r /var/lib/etcd
+}
 
 # scp FILE... mN:DIRECTORY, in place of SSH; link.sh has the receiver. As with scp, the copies keep their modes.
 scp() {
