@@ -74,6 +74,7 @@ pub fn check_log_fits(data_dir: &Path, wal_dir: &Path, database: &Snapshot) -> a
         return Ok(());
     };
     let files = Recovery::new(wal_dir, snap_dir);
+    files.check_no_misplaced_log(disk.as_ref())?;
     Ok(files.check_log_knows_restore(disk.as_ref(), start.note.index(), applied)?)
 }
 

@@ -265,6 +265,54 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	harness.EndsWith(t, s, "is older than the restore")
 }
 
+// TestOldLogAfterARestoreByEtcd: the restore has no ID, but its snapshot is missing from the old log.
+func TestOldLogAfterARestoreByEtcd(t *testing.T) {
+	t.Parallel()
+	old := filepath.Join(t.TempDir(), "wal")
+	s := harness.StartServer(t, "etch", "--wal-dir="+old)
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	putKey(t, s, "a")
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup), "exit status 0")
+	out := harness.Utl(harness.AsEtcdutl(t), ".", "salvage", s.Dir, filepath.Join(t.TempDir(), "db"), "--wal-dir="+old)
+	harness.HasParts(t, "salvage", out, "restored without --wal-dir", "exit status 1")
+
+	place, aside := filepath.Join(s.Dir, "member", "wal"), filepath.Join(s.Dir, "aside")
+	harness.Fine(t, os.Rename(place, aside))
+	harness.Fine(t, os.Symlink(old, place))
+	s.Args = nil
+	harness.EndsWith(t, s, "is older than the restore")
+
+	harness.Fine(t, os.Remove(place))
+	harness.Fine(t, os.Rename(aside, place))
+	s.Start(t)
+	s.Stop(t, syscall.SIGTERM)
+	s.Args = []string{"--wal-dir=" + old}
+	harness.EndsWith(t, s, "is older than the restore")
+}
+
+// TestLogThatEtcdCreatesAfterARestore: the restore lacked --wal-dir, so etcd has begun a new log, which is now the right one.
+func TestLogThatEtcdCreatesAfterARestore(t *testing.T) {
+	t.Parallel()
+	for name, tool := range map[string]string{"etch": harness.AsEtcdutl(t), "etcd": harness.Programs["etcdutl"]} {
+		t.Run(name, func(t *testing.T) {
+			s := harness.StartServer(t, "etcd")
+			putKey(t, s, "a")
+			backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+			s.Stop(t, syscall.SIGTERM)
+			harness.HasParts(t, "restore", harness.RestoreServer(t, s, tool, backup), "exit status 0")
+			s.Args = []string{"--wal-dir=" + filepath.Join(t.TempDir(), "wal")}
+			s.Start(t)
+			putKey(t, s, "b")
+			s.Stop(t, syscall.SIGTERM)
+			s.Program = "etch"
+			s.Start(t)
+			hasKey(t, s, "a")
+			hasKey(t, s, "b")
+		})
+	}
+}
+
 // TestRecoveredCopyRestartsBesideTheOriginal: the copy has stored its own peer URL, so it no longer looks like a copy.
 func TestRecoveredCopyRestartsBesideTheOriginal(t *testing.T) {
 	t.Parallel()

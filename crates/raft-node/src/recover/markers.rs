@@ -35,7 +35,7 @@ impl Recovery {
         Ok(text.and_then(|text| u64::from_str_radix(text.trim_end(), 16).ok()))
     }
 
-    /// Durably deletes the number of a restore whose log and database are gone.
+    /// Durably deletes the number of a restore whose log the member does not use.
     pub(super) fn forget_restore_id(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         set(disk, &self.snap_dir.join(RESTORE_ID), false)
     }

@@ -12,7 +12,7 @@ use etch_disk::snap::DATABASE;
 use etch_disk::wal;
 use etch_state::offline;
 
-use super::{RestoreId, TERM};
+use super::{RESTORE_ID, RestoreId, TERM};
 use crate::{RecoverError, Recovery};
 
 impl Recovery {
@@ -48,40 +48,53 @@ impl Recovery {
         }
         // Lossy: a directory that cannot be read is no evidence of a restore.
         let names = disk.list(&self.snap_dir).unwrap_or_default();
-        let is_of_restore = |name: &String| {
+        let is_of_restore = |name: &&String| {
             name.starts_with(&format!("{TERM:016x}-"))
                 && Path::new(name).extension().is_some_and(|it| it == "snap")
         };
         // The log of any restore records the restore's snapshot. The log of an earlier restore has the same snapshot, so
         // only the ID tells them apart.
-        let has_snapshot = names.iter().any(is_of_restore);
-        let is_of_other_restore = match (self.restore_id(disk)?, self.log_metadata(disk)) {
-            (_, None) => false,
-            (Some(own), Some(RestoreId { id })) => id != Some(own),
-            // Another program has made this restore, unless the file with the ID was deleted later.
-            (None, Some(RestoreId { id })) => {
-                id.is_some() && names.contains(&format!("{TERM:016x}-{applied:016x}.snap"))
-            }
-        };
-        // An old log can be in `member/wal` only through a link or a copy, so that needs more evidence.
-        let is_old = match self.wal_dir == self.member_dir().join("wal") {
-            true => is_of_other_restore && has_snapshot,
-            false => is_of_other_restore || (has_snapshot && log_start == 0),
-        };
-        if !is_old {
+        let lacked_snapshot = names.iter().find(is_of_restore).filter(|_| log_start == 0);
+        let is_unchanged = names.contains(&format!("{TERM:016x}-{applied:016x}.snap"));
+        let own_id = self.restore_id(disk)?;
+        // A restore by another program has no ID.
+        let has_other_id =
+            (own_id.is_some() || is_unchanged) && self.log_has_other_id(disk, own_id);
+        if lacked_snapshot.is_none() && !has_other_id {
             return Ok(());
         }
-        Err(RecoverError::Refused(format!(
+        let place = self.member_dir().join("wal");
+        let mut why = format!(
             "the data was restored, but the log in {} is older than the restore, and would undo it. Move the files \
              in that directory away, and move the files of the restore's log there. That log is in the --wal-dir of \
              the restore, or in {}",
             self.wal_dir.display(),
-            self.member_dir().join("wal").display()
-        )))
+            place.display()
+        );
+        if !is_unchanged {
+            // etcd also runs with an old log, or creates a new one. If the restore's log is gone from its place or is
+            // still unused, the database has followed another log.
+            if self.wal_dir == place || matches!(unused_restore(disk, &place), Ok(Some(_))) {
+                return Ok(());
+            }
+            let files =
+                own_id.map(|_| RESTORE_ID).into_iter().chain(lacked_snapshot.map(String::as_str));
+            why += &format!(
+                ". If the member has served with this log since the restore, delete {} in {} instead",
+                Vec::from_iter(files).join(" and "),
+                self.snap_dir.display()
+            );
+        }
+        Err(RecoverError::Refused(why))
+    }
+
+    /// Whether the log is readable, and its ID of a restore is not `id`.
+    pub(crate) fn log_has_other_id(&self, disk: &dyn Disk, id: Option<u64>) -> bool {
+        self.log_metadata(disk).is_some_and(|log: RestoreId| log.id != id)
     }
 
     /// Refuses a directory that has a [misplaced log](Recovery::misplaced_log).
-    pub(crate) fn check_no_misplaced_log(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+    pub fn check_no_misplaced_log(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let Some(place) = self.misplaced_log(disk) else { return Ok(()) };
         let (place, wal_dir) = (place.display(), self.wal_dir.display());
         Err(RecoverError::Refused(format!(
