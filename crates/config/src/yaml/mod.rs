@@ -80,11 +80,23 @@ pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
     }
 }
 
-/// Reads the first document of a text. It is refused if its aliases make it too deep or too large.
+/// Reads the first document of a text. It is refused if its aliases make it too deep or too large, or if a line with too
+/// little indentation ends it.
 pub fn parse(text: &str) -> Result<Rc<Node>, Invalid> {
-    documents(text)
-        .next()
-        .unwrap_or_else(|| Ok(Rc::new(Node { line: 1, value: Value::Null, is_text: false })))
+    let mut documents = documents(text);
+    let empty = || Rc::new(Node { line: 1, value: Value::Null, is_text: false });
+    let root = documents.next().transpose()?.unwrap_or_else(empty);
+    let indentation = |line: usize| text.lines().nth(line.checked_sub(1)?)?.find(|c| c != ' ');
+    if let Some(Err(Invalid { line, .. })) = documents.next()
+        && indentation(line).is_some_and(|own| Some(own) < indentation(root.line))
+    {
+        let why = format!(
+            "this line is indented less than line {}, so the rest of the file would be ignored",
+            root.line
+        );
+        return Err(Invalid { line, why });
+    }
+    Ok(root)
 }
 
 /// Reads the documents of a text one after the other. The caller must stop at the first error.
@@ -340,6 +352,17 @@ mod tests {
             format!("a{n}: &a{n} {value}\n")
         };
         "a0: &a0 {k: v}\n".to_owned() + &(1..lines).map(line).collect::<String>()
+    }
+
+    #[test]
+    fn a_line_with_too_little_indentation_does_not_end_the_file() {
+        for text in [" a: 1\nb: 2\n", "---\n  a: 1\n b: 2\n", "# c\r\n a:\r\n   c: 1\r\nb: 2"] {
+            let error = parse(text).map(drop).expect_err(text);
+            assert_eq!(error.line, text.lines().count(), "{text:?}");
+        }
+        for text in ["  a: 1\n# c\n  b: 2\n", " a: 1\n---\nb: 2\n", "a: 1\n---\n[", "{a: 1}\n}"] {
+            assert!(parse(text).is_ok(), "{text:?}");
+        }
     }
 
     #[test]
