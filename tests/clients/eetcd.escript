@@ -59,7 +59,9 @@ grant(TTL) ->
 exists(Lease) ->
     case eetcd_lease:time_to_live(store, Lease, false) of
         {ok, _} -> true;
-        {error, #{'grpc-status' := 5}} -> false
+        {error, #{'grpc-status' := 5}} -> false;
+        % The disturbance can end with an election.
+        {error, #{'grpc-status' := 14}} -> timer:sleep(200), exists(Lease)
     end.
 
 await_expiry(Lease) ->
