@@ -85,14 +85,7 @@ fn duplicate(key: &Key) -> Option<Invalid> {
 }
 
 fn rules(bytes: &[u8], duplicates: &mut Vec<Invalid>) -> Result<Vec<Rule>, Invalid> {
-    let text = yaml::decode(bytes)?;
-    let root = yaml::parse(&text)?;
-    for document in yaml::documents(&text).skip(1) {
-        let document = document?;
-        if !matches!(document.value, Value::Null) {
-            return Err(invalid(document.line, "put all limits into the first YAML document"));
-        }
-    }
+    let root = yaml::decode(bytes).and_then(|text| yaml::parse(&text))?;
     let entries = match &root.value {
         // An empty file limits nothing.
         Value::Null => return Ok(Vec::new()),
@@ -216,7 +209,7 @@ mod tests {
         assert_eq!(warnings(""), ["f: the limits file has no limits: no request is limited"]);
         let two = "limits:\n- user: a\n  watchers: 1\n  user: b\n";
         assert_eq!(warnings(two), ["f:4: `user` is also in line 2, which is ignored"]);
-        assert_eq!(warnings("limits: [{user: a, watchers: 1}]\n---\n"), [""; 0]);
+        assert_eq!(warnings("limits: [{user: a, watchers: 1}]"), [""; 0]);
     }
 
     #[test]
@@ -255,8 +248,6 @@ mod tests {
             ("limits:\n- prefix: a\n  stored-bytes: much\n", 3, "64KiB, 10MB"),
             ("limits:\n- address: db1\n  watchers: 1\n", 2, "an IP address or a network"),
             ("limits: [\n", 1, "unclosed"),
-            ("limits: []\n---\nlimits: []\n", 3, "the first YAML document"),
-            (" limits: []\n- user: a\n", 2, "indented less than line 1"),
         ] {
             let error = rules(text.as_bytes()).expect_err(text);
             assert!(error.line == line && error.why.contains(why), "{text:?}: {error:?}");

@@ -340,10 +340,10 @@ impl Recovery {
         let batch = wal::Batch { entries: first.clone(), hard_state: (commit > 0).then(founded) };
         // Any existing WAL is blank at this point, so removing it loses nothing.
         wal::remove(disk.as_ref(), &self.wal_dir)?;
-        self.forget_restore_id(disk.as_ref())?;
         let mut wal = Wal::create(Arc::clone(disk), &self.wal_dir, &metadata, self.wal)?;
         wal.append(&batch)?;
         wal.sync()?;
+        self.forget_restore(disk.as_ref(), 0, 0)?;
         self.sync_new_directories(disk.as_ref())?;
         let hard_state = HardState { term, commit, ..HardState::default() };
         let entries = first.iter().map(entry_to_raft).collect();

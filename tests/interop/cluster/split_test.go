@@ -289,6 +289,10 @@ func TestOldLogAfterARestoreByEtcd(t *testing.T) {
 	s.Stop(t, syscall.SIGTERM)
 	s.Args = []string{"--wal-dir=" + old}
 	harness.EndsWith(t, s, "is older than the restore")
+	harness.Fine(t, os.RemoveAll(place))
+	harness.Fine(t, os.Symlink(old, place))
+	s.Args = nil
+	harness.EndsWith(t, s, "is older than the restore")
 }
 
 // TestLogThatEtcdCreatesAfterARestore: the restore lacked --wal-dir, so etcd has begun a new log, which is now the right one.
@@ -306,11 +310,31 @@ func TestLogThatEtcdCreatesAfterARestore(t *testing.T) {
 			putKey(t, s, "b")
 			s.Stop(t, syscall.SIGTERM)
 			s.Program = "etch"
-			s.Start(t)
-			hasKey(t, s, "a")
-			hasKey(t, s, "b")
+			for range 2 {
+				s.Start(t)
+				hasKey(t, s, "a")
+				hasKey(t, s, "b")
+				s.Stop(t, syscall.SIGTERM)
+				harness.Fine(t, os.RemoveAll(filepath.Join(s.Dir, "member", "wal")))
+			}
 		})
 	}
+}
+
+// TestNewClusterOnTheRestOfARestore: the files that a restore leaves beside the database must not refuse a new log.
+func TestNewClusterOnTheRestOfARestore(t *testing.T) {
+	t.Parallel()
+	s := harness.StartServer(t, "etch")
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup), "exit status 0")
+	harness.Fine(t, os.Remove(harness.DatabaseOf(s)))
+	harness.Fine(t, os.RemoveAll(filepath.Join(s.Dir, "member", "wal")))
+	s.Start(t)
+	putKey(t, s, "a")
+	s.Stop(t, syscall.SIGTERM)
+	s.Start(t)
+	hasKey(t, s, "a")
 }
 
 // TestRecoveredCopyRestartsBesideTheOriginal: the copy has stored its own peer URL, so it no longer looks like a copy.

@@ -35,9 +35,15 @@ impl Recovery {
         Ok(text.and_then(|text| u64::from_str_radix(text.trim_end(), 16).ok()))
     }
 
-    /// Durably deletes the number of a restore whose log the member does not use.
-    pub(super) fn forget_restore_id(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
-        set(disk, &self.snap_dir.join(RESTORE_ID), false)
+    /// Durably deletes the files of a restore whose log the member has not followed, so that they refuse no later start.
+    pub(super) fn forget_restore(
+        &self,
+        disk: &dyn Disk,
+        log_start: u64,
+        applied: u64,
+    ) -> Result<(), RecoverError> {
+        let names = self.signs_of_another_log(disk, log_start, applied)?;
+        names.iter().try_for_each(|name| set(disk, &self.snap_dir.join(name), false))
     }
 
     /// Whether the previous start had `--force-new-cluster`.

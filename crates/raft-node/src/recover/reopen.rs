@@ -31,10 +31,7 @@ impl Recovery {
     ) -> Result<Recovered, RecoverError> {
         let at = self.log_start(disk, state.index())?;
         self.check_log_knows_restore(disk.as_ref(), at.index(), state.index())?;
-        let restore_id = self.restore_id(disk.as_ref())?;
-        if restore_id.is_some() && self.log_has_other_id(disk.as_ref(), restore_id) {
-            self.forget_restore_id(disk.as_ref())?;
-        }
+        self.forget_restore(disk.as_ref(), at.index(), state.index())?;
         // Opening syncs the WAL, so it comes before the rename: the member cannot start on the leader's database
         // without a durable record of its snapshot.
         let mut loader = Loader::new(state.index(), self.memory);

@@ -43,54 +43,55 @@ impl Recovery {
         log_start: u64,
         applied: u64,
     ) -> Result<(), RecoverError> {
-        if applied == 0 {
+        let files = self.signs_of_another_log(disk, log_start, applied)?;
+        let place = self.member_dir().join("wal");
+        // etcd also runs with an old log, or creates a new one. A database that has changed although the restore's log
+        // is unused has followed such a log.
+        let has_changed =
+            || matches!(unused_restore(disk, &place), Ok(Some(log)) if log.index < applied);
+        if applied == 0 || files.is_empty() || has_changed() {
             return Ok(());
         }
+        Err(RecoverError::Refused(format!(
+            "the data was restored, but the log in {} is older than the restore, and would undo it. Move the files \
+             in that directory away, and move the files of the restore's log there. That log is in the --wal-dir of \
+             the restore, or in {}. If the member has served with the refused log since the restore, keep that log, \
+             and delete {} in {} instead",
+            self.wal_dir.display(),
+            place.display(),
+            files.join(" and "),
+            self.snap_dir.display()
+        )))
+    }
+
+    /// Returns the names of the files beside the database which show that a restore has written another log.
+    pub(crate) fn signs_of_another_log(
+        &self,
+        disk: &dyn Disk,
+        log_start: u64,
+        applied: u64,
+    ) -> Result<Vec<String>, RecoverError> {
         // Lossy: a directory that cannot be read is no evidence of a restore.
-        let names = disk.list(&self.snap_dir).unwrap_or_default();
-        let is_of_restore = |name: &&String| {
+        let mut names = disk.list(&self.snap_dir).unwrap_or_default();
+        let own_id = self.restore_id(disk)?;
+        let log = self.log_metadata::<RestoreId>(disk);
+        let has_other_id = log.is_some_and(|log| log.id != own_id);
+        let is_snapshot = |name: &str| {
             name.starts_with(&format!("{TERM:016x}-"))
                 && Path::new(name).extension().is_some_and(|it| it == "snap")
         };
-        // The log of any restore records the restore's snapshot. The log of an earlier restore has the same snapshot, so
-        // only the ID tells them apart.
-        let lacked_snapshot = names.iter().find(is_of_restore).filter(|_| log_start == 0);
-        let is_unchanged = names.contains(&format!("{TERM:016x}-{applied:016x}.snap"));
-        let own_id = self.restore_id(disk)?;
-        // A restore by another program has no ID.
-        let has_other_id =
-            (own_id.is_some() || is_unchanged) && self.log_has_other_id(disk, own_id);
-        if lacked_snapshot.is_none() && !has_other_id {
-            return Ok(());
-        }
-        let place = self.member_dir().join("wal");
-        let mut why = format!(
-            "the data was restored, but the log in {} is older than the restore, and would undo it. Move the files \
-             in that directory away, and move the files of the restore's log there. That log is in the --wal-dir of \
-             the restore, or in {}",
-            self.wal_dir.display(),
-            place.display()
-        );
-        if !is_unchanged {
-            // etcd also runs with an old log, or creates a new one. If the restore's log is gone from its place or is
-            // still unused, the database has followed another log.
-            if self.wal_dir == place || matches!(unused_restore(disk, &place), Ok(Some(_))) {
-                return Ok(());
+        names.retain(|name| match name.as_str() {
+            RESTORE_ID => own_id.is_some() && has_other_id,
+            // The log of any restore records the restore's snapshot.
+            name if log_start == 0 => is_snapshot(name),
+            // Another program has made this restore, unless the file with the ID was deleted later.
+            name => {
+                own_id.is_none()
+                    && has_other_id
+                    && name == format!("{TERM:016x}-{applied:016x}.snap")
             }
-            let files =
-                own_id.map(|_| RESTORE_ID).into_iter().chain(lacked_snapshot.map(String::as_str));
-            why += &format!(
-                ". If the member has served with this log since the restore, delete {} in {} instead",
-                Vec::from_iter(files).join(" and "),
-                self.snap_dir.display()
-            );
-        }
-        Err(RecoverError::Refused(why))
-    }
-
-    /// Whether the log is readable, and its ID of a restore is not `id`.
-    pub(crate) fn log_has_other_id(&self, disk: &dyn Disk, id: Option<u64>) -> bool {
-        self.log_metadata(disk).is_some_and(|log: RestoreId| log.id != id)
+        });
+        Ok(names)
     }
 
     /// Refuses a directory that has a [misplaced log](Recovery::misplaced_log).
@@ -100,7 +101,7 @@ impl Recovery {
         Err(RecoverError::Refused(format!(
             "the data was restored without --wal-dir, so its log is in {place}, and an older log in {wal_dir} would undo \
              the restore. Move the files in {wal_dir} away, and move the files of {place} there. If the member has \
-             already run on a copy of the restored log, remove {place} instead"
+             served with the log in {wal_dir} since the restore, remove {place} instead"
         )))
     }
 }
