@@ -58,9 +58,9 @@ pub fn read(path: &str) -> anyhow::Result<Vec<u8>> {
 /// Parses the content of a limits file. `path` is used only in messages.
 pub fn parse(path: &str, bytes: &[u8]) -> anyhow::Result<Limits> {
     let located = |Invalid { line, why }| format!("{path}:{line}: {why}");
-    let mut duplicates = Vec::new();
-    let rules = rules(bytes, &mut duplicates).map_err(|invalid| anyhow!(located(invalid)))?;
-    let mut warnings: Vec<String> = duplicates.into_iter().map(located).collect();
+    let mut ignored = Vec::new();
+    let rules = rules(bytes, &mut ignored).map_err(|invalid| anyhow!(located(invalid)))?;
+    let mut warnings: Vec<String> = ignored.into_iter().map(located).collect();
     if rules.is_empty() {
         warnings.push(format!("{path}: the limits file has no limits: no request is limited"));
     }
@@ -84,8 +84,17 @@ fn duplicate(key: &Key) -> Option<Invalid> {
     Some(invalid(key.line, why))
 }
 
-fn rules(bytes: &[u8], duplicates: &mut Vec<Invalid>) -> Result<Vec<Rule>, Invalid> {
-    let root = yaml::decode(bytes).and_then(|text| yaml::parse(&text))?;
+fn rules(bytes: &[u8], ignored: &mut Vec<Invalid>) -> Result<Vec<Rule>, Invalid> {
+    let text = yaml::decode(bytes)?;
+    let mut documents = yaml::documents(&text);
+    let Some(root) = documents.next().transpose()? else { return Ok(Vec::new()) };
+    // An error would turn off the limits above that line too.
+    let rest = documents.find_map(|document| match document {
+        Ok(node) => (!matches!(node.value, Value::Null)).then_some(node.line),
+        Err(error) => Some(error.line),
+    });
+    let why = "the rest of the file is ignored: check the indentation, and remove any `---`";
+    ignored.extend(rest.map(|line| invalid(line, why)));
     let entries = match &root.value {
         // An empty file limits nothing.
         Value::Null => return Ok(Vec::new()),
@@ -99,14 +108,14 @@ fn rules(bytes: &[u8], duplicates: &mut Vec<Invalid>) -> Result<Vec<Rule>, Inval
             let why = format!("unknown key `{}`; there is `limits`", key.text);
             return Err(invalid(key.line, why));
         }
-        duplicates.extend(duplicate(key));
+        ignored.extend(duplicate(key));
         let list = match &node.value {
             Value::Null => continue,
             Value::List(list) => list,
             _ => return Err(invalid(node.line, "limits: expected a list")),
         };
         for node in list {
-            let rule = rule(node, duplicates)?;
+            let rule = rule(node, ignored)?;
             if !names.insert(rule.name.clone()) {
                 let why = format!("there are two limits with the name `{}`", rule.name);
                 return Err(invalid(node.line, why));
@@ -117,13 +126,13 @@ fn rules(bytes: &[u8], duplicates: &mut Vec<Invalid>) -> Result<Vec<Rule>, Inval
     Ok(rules)
 }
 
-fn rule(node: &Node, duplicates: &mut Vec<Invalid>) -> Result<Rule, Invalid> {
+fn rule(node: &Node, ignored: &mut Vec<Invalid>) -> Result<Rule, Invalid> {
     let Value::Keys(entries) = &node.value else {
         return Err(invalid(node.line, format!("expected a limit with some of the keys {KEYS}")));
     };
     let mut rule = Rule::default();
     for (key, node) in entries {
-        duplicates.extend(duplicate(key));
+        ignored.extend(duplicate(key));
         let expected = |what: &str| invalid(node.line, format!("{}: expected {what}", key.text));
         let text = || match &node.value {
             Value::Scalar(text) if !text.is_empty() => Ok(text.clone()),
@@ -209,7 +218,11 @@ mod tests {
         assert_eq!(warnings(""), ["f: the limits file has no limits: no request is limited"]);
         let two = "limits:\n- user: a\n  watchers: 1\n  user: b\n";
         assert_eq!(warnings(two), ["f:4: `user` is also in line 2, which is ignored"]);
-        assert_eq!(warnings("limits: [{user: a, watchers: 1}]"), [""; 0]);
+        assert_eq!(warnings("limits: [{user: a, watchers: 1}]\n---\n"), [""; 0]);
+        for (rest, line) in [("---\nlimits: []\n", 3), ("- user: b\n", 2)] {
+            let found = warnings(&format!(" limits: [{{user: a, watchers: 1}}]\n{rest}"));
+            assert!(found[0].starts_with(&format!("f:{line}: the rest of the file")), "{found:?}");
+        }
     }
 
     #[test]

@@ -80,23 +80,22 @@ pub fn decode(bytes: &[u8]) -> Result<String, Invalid> {
     }
 }
 
-/// Reads the first document of a text. It is refused if its aliases make it too deep or too large, or if a line with too
-/// little indentation ends it.
+/// Reads the first document of a text. It is refused if its aliases make it too deep or too large, or if it ends by
+/// mistake, so that more text follows without a `---`.
 pub fn parse(text: &str) -> Result<Rc<Node>, Invalid> {
-    let mut documents = documents(text);
     let empty = || Rc::new(Node { line: 1, value: Value::Null, is_text: false });
-    let root = documents.next().transpose()?.unwrap_or_else(empty);
-    let indentation = |line: usize| text.lines().nth(line.checked_sub(1)?)?.find(|c| c != ' ');
-    if let Some(Err(Invalid { line, .. })) = documents.next()
-        && indentation(line).is_some_and(|own| Some(own) < indentation(root.line))
-    {
-        let why = format!(
-            "this line is indented less than line {}, so the rest of the file would be ignored",
-            root.line
-        );
-        return Err(Invalid { line, why });
+    let root = documents(text).next().transpose()?.unwrap_or_else(empty);
+    let events = Parser::new_from_str(text).map(|event| event.map(|(event, _)| event));
+    let mut rest = events.skip_while(
+        |event| matches!(event, Ok(event) if !matches!(event, Event::DocumentEnd { .. })),
+    );
+    match rest.find(|event| !matches!(event, Ok(Event::DocumentEnd { .. }))) {
+        Some(Err(error)) => Err(Invalid {
+            line: error.marker().line(),
+            why: "the rest of the file would be ignored: check the indentation and the braces up to here".to_owned(),
+        }),
+        _ => Ok(root),
     }
-    Ok(root)
 }
 
 /// Reads the documents of a text one after the other. The caller must stop at the first error.
@@ -355,12 +354,20 @@ mod tests {
     }
 
     #[test]
-    fn a_line_with_too_little_indentation_does_not_end_the_file() {
-        for text in [" a: 1\nb: 2\n", "---\n  a: 1\n b: 2\n", "# c\r\n a:\r\n   c: 1\r\nb: 2"] {
-            let error = parse(text).map(drop).expect_err(text);
-            assert_eq!(error.line, text.lines().count(), "{text:?}");
+    fn a_mistake_does_not_end_the_file_silently() {
+        for (text, line) in [
+            (" a: 1\nb: 2\n", 2),
+            (" a: 1\rb: 2\r", 2),
+            ("---\n  a: 1\n b: 2\n", 3),
+            ("# c\r\n a:\r\n   c: 1\r\nb: 2\r\n", 4),
+            ("{a: 1}\nb: 2\n", 2),
+            ("{a: 1}\n{b: 2}\n", 2),
+        ] {
+            assert_eq!(parse(text).map(drop).expect_err(text).line, line, "{text:?}");
         }
-        for text in ["  a: 1\n# c\n  b: 2\n", " a: 1\n---\nb: 2\n", "a: 1\n---\n[", "{a: 1}\n}"] {
+        for text in
+            ["", "  a: 1\n# c\n  b: 2\n", " a: 1\n---\nb: 2\n", "a: 1\n---\n[", "a: 1\n...\nb\n"]
+        {
             assert!(parse(text).is_ok(), "{text:?}");
         }
     }
