@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::fs::Open;
-use etch_disk::wal;
+use etch_disk::{backend, wal};
 use etch_gotext as go;
 use etch_raft_node::comparison::OUTVOTED_TEXT;
 use etch_raft_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
@@ -50,7 +50,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
     let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
     // Waits for a server that is still stopping. Recovery takes the lock again.
-    drop(files::hold(&files::db_path(dir), matches, Open::Write)?);
+    let lock = files::hold(&files::db_path(dir), matches, Open::Write)?;
     // Fail if the WAL is missing, because recovery would create an empty WAL.
     if !wal::exists(files::disk().as_ref(), &wal_dir).map_err(failed)? {
         let why = format!("there is no WAL in {}; see --wal-dir", wal_dir.display());
@@ -60,6 +60,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if files::is_outvoted(&snap_dir).map_err(failed)? {
         return Err(failed(OUTVOTED_TEXT));
     }
+    // An old log is refused here, because --raise-revision=false would not help. The recovery reports a database that
+    // cannot be read.
+    if let Ok(database) = backend::open_read_only(files::disk().as_ref(), &files::db_path(dir)) {
+        files::check_log_fits(dir, &wal_dir, &database).map_err(failed)?;
+    }
+    drop(lock);
     let recovery = Recovery {
         may_create: false,
         may_drop_v2_content: false,

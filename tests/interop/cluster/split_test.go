@@ -222,10 +222,10 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	if d, _ := harness.Doctor(t, s.Dir, "--wal-dir", old); d.SeverityOf("old-log") != "error" {
 		t.Errorf("doctor: %+v", d)
 	}
-	harness.EndsWith(t, s, "is older than the restore")
+	harness.EndsWith(t, s, "may be older than the restore")
 	harness.Fine(t, os.Symlink(old, filepath.Join(s.Dir, "member", "wal")))
 	s.Args = nil
-	harness.EndsWith(t, s, "is older than the restore")
+	harness.EndsWith(t, s, "may be older than the restore")
 	harness.Fine(t, os.Remove(filepath.Join(s.Dir, "member", "wal")))
 	s.Args = []string{"--wal-dir=" + restored}
 	s.Start(t)
@@ -239,11 +239,16 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	if d, _ := harness.Doctor(t, s.Dir, "--wal-dir", restored); d.SeverityOf("old-log") != "error" {
 		t.Errorf("doctor after the second restore: %+v", d)
 	}
-	harness.EndsWith(t, s, "is older than the restore")
+	harness.EndsWith(t, s, "may be older than the restore")
 
 	for _, command := range [][]string{{"verify", s.Dir}, {"inspect", s.Dir}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}} {
 		out := harness.Utl(harness.AsEtcdutl(t), ".", append(command, "--wal-dir="+restored)...)
-		harness.HasParts(t, command[0], out, "is older than the restore", "exit status 1")
+		harness.HasParts(t, command[0], out, "may be older than the restore", "exit status 1")
+	}
+	out := harness.Utl(harness.AsEtcdutl(t), ".", "recover", s.Dir, "--wal-dir="+restored)
+	harness.HasParts(t, "recover", out, "may be older than the restore", "exit status 1")
+	if strings.Contains(out, "--raise-revision") {
+		t.Errorf("recover advises a flag that does not help: %s", out)
 	}
 
 	// A first start with the right log, by etcd or by etch, does not make the old log acceptable.
@@ -252,7 +257,7 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 		s.Start(t)
 		s.Stop(t, syscall.SIGTERM)
 		s.Program, s.Args = "etch", []string{"--wal-dir=" + restored}
-		harness.EndsWith(t, s, "is older than the restore")
+		harness.EndsWith(t, s, "may be older than the restore")
 	}
 	harness.Fine(t, os.RemoveAll(restored))
 	harness.Fine(t, os.Rename(second, restored))
@@ -262,7 +267,7 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	// etcd's tool writes no ID, but the old log has one.
 	s.Stop(t, syscall.SIGTERM)
 	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, "--wal-dir="+second), "exit status 0")
-	harness.EndsWith(t, s, "is older than the restore")
+	harness.EndsWith(t, s, "may be older than the restore")
 }
 
 // TestOldLogAfterARestoreByEtcd: the restore has no ID, but its snapshot is missing from the old log.
@@ -281,18 +286,18 @@ func TestOldLogAfterARestoreByEtcd(t *testing.T) {
 	harness.Fine(t, os.Rename(place, aside))
 	harness.Fine(t, os.Symlink(old, place))
 	s.Args = nil
-	harness.EndsWith(t, s, "is older than the restore")
+	harness.EndsWith(t, s, "may be older than the restore")
 
 	harness.Fine(t, os.Remove(place))
 	harness.Fine(t, os.Rename(aside, place))
 	s.Start(t)
 	s.Stop(t, syscall.SIGTERM)
 	s.Args = []string{"--wal-dir=" + old}
-	harness.EndsWith(t, s, "is older than the restore")
+	harness.EndsWith(t, s, "may be older than the restore")
 	harness.Fine(t, os.RemoveAll(place))
 	harness.Fine(t, os.Symlink(old, place))
 	s.Args = nil
-	harness.EndsWith(t, s, "is older than the restore")
+	harness.EndsWith(t, s, "may be older than the restore")
 }
 
 // TestLogThatEtcdCreatesAfterARestore: the restore lacked --wal-dir, so etcd has begun a new log, which is now the right one.

@@ -53,10 +53,10 @@ impl Recovery {
             return Ok(());
         }
         Err(RecoverError::Refused(format!(
-            "the data was restored, but the log in {} is older than the restore, and would undo it. Move the files \
-             in that directory away, and move the files of the restore's log there. That log is in the --wal-dir of \
-             the restore, or in {}. If the member has served with the refused log since the restore, keep that log, \
-             and delete {} in {} instead",
+            "the data was restored, but the log in {} may be older than the restore, and would then undo it. Check \
+             that --wal-dir is not missing or wrong. Otherwise move the files in that directory away, and move the \
+             files of the restore's log there. That log is in the --wal-dir of the restore, or in {}. If the member \
+             has served with the refused log since the restore, keep that log, and delete {} in {} instead",
             self.wal_dir.display(),
             place.display(),
             files.join(" and "),

@@ -214,13 +214,11 @@ fn misplaced_log(place: &Path, wal: &Path, targets: &[Target]) -> Finding {
 
 /// Returns the finding for a log from before a restore. `why` also says what to do.
 pub fn old_log(why: &RecoverError, targets: &[Target]) -> Finding {
-    Finding::new("old-log", "the log is older than the restored database", why.to_string()).on(
-        targets,
-        |target| match target {
-            Target::Etch => Some((Severity::Error, "does not start")),
-            Target::Etcd(_) => Some((Severity::Error, "undoes the restore")),
-        },
-    )
+    let what = "the log may be older than the restored database";
+    Finding::new("old-log", what, why.to_string()).on(targets, |target| match target {
+        Target::Etch => Some((Severity::Error, "does not start")),
+        Target::Etcd(_) => Some((Severity::Error, "undoes the restore")),
+    })
 }
 
 /// Returns the finding for a WAL directory that is missing or empty.
