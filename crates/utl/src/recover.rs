@@ -2,7 +2,7 @@
 //! `--force-new-cluster`, it raises the revision by default.
 
 use std::os::unix::fs::{MetadataExt as _, chown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
@@ -47,8 +47,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if !files::is_dir(dir)? || !files::is_dir(&dir.join("member"))? {
         return Err(Failure::new(exit::ERROR, doctor::no_member(dir)));
     }
-    let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
-    let wal_dir = given.map_or_else(|| files::wal_dir(dir), PathBuf::from);
+    let wal_dir = files::given_wal_dir(dir, matches);
     // Waits for a server that is still stopping. Recovery takes the lock again.
     let lock = files::hold(&files::db_path(dir), matches, Open::Write)?;
     // Fail if the WAL is missing, because recovery would create an empty WAL.

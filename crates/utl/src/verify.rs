@@ -444,7 +444,8 @@ fn check_index(snapshot: &Snapshot, log: Option<&Log>, findings: &mut Findings<'
     }
     if index > log.last {
         findings.add(format!(
-            "db: holds entries up to {index}, but the log ends at {} (committed: {})",
+            "db: holds entries up to {index}, but the log ends at {} (committed: {}). Check that --wal-dir is not \
+             missing or wrong",
             log.last, log.commit
         ));
     }

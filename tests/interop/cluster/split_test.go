@@ -241,7 +241,9 @@ func TestOldLogBesideARestoreElsewhere(t *testing.T) {
 	}
 	harness.EndsWith(t, s, "may be older than the restore")
 
-	for _, command := range [][]string{{"verify", s.Dir}, {"inspect", s.Dir}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}} {
+	for _, command := range [][]string{
+		{"verify", s.Dir}, {"inspect", s.Dir}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}, {"get", s.Dir, "a"}, {"export", s.Dir, ""},
+	} {
 		out := harness.Utl(harness.AsEtcdutl(t), ".", append(command, "--wal-dir="+restored)...)
 		harness.HasParts(t, command[0], out, "may be older than the restore", "exit status 1")
 	}
@@ -281,6 +283,9 @@ func TestOldLogAfterARestoreByEtcd(t *testing.T) {
 	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup), "exit status 0")
 	out := harness.Utl(harness.AsEtcdutl(t), ".", "salvage", s.Dir, filepath.Join(t.TempDir(), "db"), "--wal-dir="+old)
 	harness.HasParts(t, "salvage", out, "restored without --wal-dir", "exit status 1")
+	if d, _ := harness.Doctor(t, s.Dir, "--wal-dir", old); d.SeverityOf("missing-log") != "error" || d.SeverityOf("old-log") != "" {
+		t.Errorf("doctor must report the mistake once: %+v", d)
+	}
 
 	place, aside := filepath.Join(s.Dir, "member", "wal"), filepath.Join(s.Dir, "aside")
 	harness.Fine(t, os.Rename(place, aside))

@@ -2,7 +2,7 @@
 //! so no file is written.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::anyhow;
@@ -54,8 +54,8 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     }
     let (root, lock) = files::open_to_read(&files::db_path(path), matches)?;
     refuse_torn(&root)?;
-    let given = Some(matches.text("wal-dir")).filter(|given| !given.is_empty());
-    let wal_dir = given.map_or_else(|| files::wal_dir(path), PathBuf::from);
+    let wal_dir = files::given_wal_dir(path, matches);
+    files::check_log_fits(path, &wal_dir, &root).map_err(failed)?;
     let in_log =
         |why: anyhow::Error| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
     let disk = files::disk();
