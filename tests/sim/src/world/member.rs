@@ -526,11 +526,7 @@ impl World {
             member_attributes: Some(attributes),
         };
         let body = Bytes::from(request.encode_to_vec());
-        process.inbox.push(Command::Propose(
-            RequestKind::ClusterMemberAttrSet,
-            body,
-            Caller::Publish,
-        ));
+        process.queue(Command::Propose(RequestKind::ClusterMemberAttrSet, body, Caller::Publish));
     }
 
     /// Ends the process after a storage error, in the way that the injected fault specifies.

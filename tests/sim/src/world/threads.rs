@@ -13,7 +13,7 @@ use etch_state::Reply;
 use etch_state::version::ETCD;
 
 use super::healing::PROBE_COST;
-use super::member::{Caller, Command};
+use super::member::{Caller, Command, Process};
 use super::record::Entry;
 use super::{Event, World};
 use crate::params::MS;
@@ -46,6 +46,21 @@ commands! {
 /// per mille.
 const SLOW_TURN: (u64, u64) = (20 * MS, 2);
 
+impl Process {
+    /// Queues a command for the node's next turn. A process that imitates etcd sends its proposals without a term, so
+    /// it must not repeat them.
+    pub(super) fn queue(&mut self, mut command: Command) {
+        if self.etcd.is_some()
+            && let Command::Propose(.., caller)
+            | Command::ProposeAs(.., caller)
+            | Command::ProposePhysical(.., caller) = &mut command
+        {
+            *caller = Caller::Once(Box::new(std::mem::replace(caller, Caller::Keeper)));
+        }
+        self.inbox.push(command);
+    }
+}
+
 impl World {
     /// Schedules the next iteration of the member's node thread after a short random delay.
     pub(super) fn wake_node(&mut self, member: usize) {
@@ -67,20 +82,13 @@ impl World {
     }
 
     /// Queues a command, and wakes the node unless the command can wait.
-    pub(super) fn tell(&mut self, member: usize, mut command: Command) {
+    pub(super) fn tell(&mut self, member: usize, command: Command) {
         let Some(process) = &mut self.members[member].process else { return };
-        if process.etcd.is_some()
-            && let Command::Propose(.., caller)
-            | Command::ProposeAs(.., caller)
-            | Command::ProposePhysical(.., caller) = &mut command
-        {
-            *caller = Caller::Once(Box::new(std::mem::replace(caller, Caller::Keeper)));
-        }
         let can_defer = process.idle.can_defer(&command);
         if let Command::Read(caller) | Command::ConfirmRenewal(.., caller) = &command {
             process.open_reads += usize::from(caller.is_read());
         }
-        process.inbox.push(command);
+        process.queue(command);
         if can_defer {
             self.stats.count("commands without a wake-up");
         } else {

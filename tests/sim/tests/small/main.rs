@@ -54,7 +54,7 @@ fn every_subset_of_sectors_not_flushed() {
     });
 }
 
-/// This includes a raft snapshot that the log records before its file is durable (etcd 12691).
+/// This includes a raft snapshot that the log records before its file is durable (etcd issue 12691).
 #[test]
 #[ignore = "slow: the gate and CI run it"]
 fn every_sequence_of_three_operations() {

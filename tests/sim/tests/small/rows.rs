@@ -207,7 +207,7 @@ pub fn i11613_the_first_start_is_cut_short() -> Outcome {
 }
 
 /// Checks that a member recovers when the tail of its WAL is truncated at any byte, or has a zeroed sector.
-/// This includes a record that extends past the end of the file (etcd 14114).
+/// This includes a record that extends past the end of the file (etcd issue 14114).
 pub fn i5230_a_torn_tail_is_repaired() -> Outcome {
     let mut tally = Tally::default();
     for workload in [3, 8, 13] {
