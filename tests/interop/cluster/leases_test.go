@@ -51,6 +51,10 @@ func TestLeasesOnEveryMember(t *testing.T) {
 					}
 				}
 				harness.OK[*clientv3.LeaseRevokeResponse](t)(at[(i+1)%3].Revoke(harness.Timeout(), lease))
+				if programs[0] == "etcd" {
+					// A leader that runs etcd renews the lease until it has applied the revocation. A read waits for that.
+					harness.OK[*clientv3.GetResponse](t)(at[0].Get(harness.Timeout(), key))
+				}
 				for j, other := range at {
 					if _, err := other.KeepAliveOnce(harness.Timeout(), lease); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 						t.Errorf("member %d renews a lease that was revoked: %v", j, err)
