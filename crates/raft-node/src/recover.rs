@@ -343,7 +343,7 @@ impl Recovery {
         let mut wal = Wal::create(Arc::clone(disk), &self.wal_dir, &metadata, self.wal)?;
         wal.append(&batch)?;
         wal.sync()?;
-        self.forget_restore(disk.as_ref(), 0, 0)?;
+        self.forget_restore(disk.as_ref(), &walpb::Snapshot::of(0, 0, None), 0)?;
         self.sync_new_directories(disk.as_ref())?;
         let hard_state = HardState { term, commit, ..HardState::default() };
         let entries = first.iter().map(entry_to_raft).collect();

@@ -11,12 +11,11 @@ use etch_disk::backend::{self, Bolt, Damage, Snapshot};
 use etch_disk::fs::{Disk, File, Open, RealDisk, absent_as_none};
 use etch_disk::snap::Snapshotter;
 use etch_gotext as go;
-use etch_raft_node::Recovery;
 use etch_raft_node::comparison::{OUTVOTED, OUTVOTED_TEXT};
 use etch_raft_node::restore::digest;
+use etch_raft_node::{RecoverError, Recovery};
 use etch_state::offline;
 
-use crate::doctor::log::Start;
 use crate::{exit, failed, torn};
 
 /// How often a lock that another process holds is tried again.
@@ -65,17 +64,33 @@ pub fn wal_dir(data_dir: &Path) -> PathBuf {
     member_dir(data_dir).join("wal")
 }
 
-/// Fails if the log in `wal_dir` is from before the restore that has built the data directory.
-pub fn check_log_fits(data_dir: &Path, wal_dir: &Path, database: &Snapshot) -> anyhow::Result<()> {
-    let (disk, snap_dir) = (disk(), snap_dir(data_dir));
-    // The caller reports the files that cannot be read.
-    let start = Start::find(&disk, wal_dir, &snap_dir).ok();
-    let Some((start, applied)) = start.zip(offline::consistent_index(database).ok()) else {
-        return Ok(());
-    };
-    let files = Recovery::new(wal_dir, snap_dir);
-    files.check_no_misplaced_log(disk.as_ref())?;
-    Ok(files.check_log_knows_restore(disk.as_ref(), start.note.index(), applied)?)
+/// Fails if the log in `wal_dir` is from before the restore that has built `snap_dir`.
+pub fn check_log_fits(
+    snap_dir: &Path,
+    wal_dir: &Path,
+    database: &Snapshot,
+) -> Result<(), RecoverError> {
+    // The caller reports a database that cannot be read.
+    let Ok(applied) = offline::consistent_index(database) else { return Ok(()) };
+    Recovery::new(wal_dir, snap_dir).check_log_fits(&disk(), applied)
+}
+
+/// The files of a stopped member.
+pub struct Member {
+    pub database: Snapshot,
+    /// Keeps servers from opening the database.
+    pub lock: Arc<dyn File>,
+    pub snap_dir: PathBuf,
+    pub wal_dir: PathBuf,
+}
+
+/// Opens the database of a stopped member read-only, and locates the log, which may be in
+/// `--wal-dir`. Fails if the log is from before a restore.
+pub fn open_member(data_dir: &Path, matches: &Matches) -> Result<Member, Failure> {
+    let (database, lock) = open_to_read(&db_path(data_dir), matches)?;
+    let (snap_dir, wal_dir) = (snap_dir(data_dir), given_wal_dir(data_dir, matches));
+    check_log_fits(&snap_dir, &wal_dir, &database).map_err(failed)?;
+    Ok(Member { database, lock, snap_dir, wal_dir })
 }
 
 /// Returns the directory of `--wal-dir`, or else `DATA-DIR/member/wal`.

@@ -1,16 +1,17 @@
 //! `recover`: makes a stopped member the only member of its cluster after a loss of quorum. Unlike
 //! `--force-new-cluster`, it raises the revision by default.
 
+use std::fmt::Display;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 use std::{fs, io};
 
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::fs::Open;
-use etch_disk::{backend, wal};
+use etch_disk::wal;
 use etch_gotext as go;
 use etch_raft_node::comparison::OUTVOTED_TEXT;
-use etch_raft_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
+use etch_raft_node::{Forced, Identity, MemoryShares, RecoverError, Recovered, Recovery};
 
 use crate::inspect::Inspected;
 use crate::{doctor, exit, failed, files, salvage, time};
@@ -59,11 +60,6 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if files::is_outvoted(&snap_dir).map_err(failed)? {
         return Err(failed(OUTVOTED_TEXT));
     }
-    // An old log is refused here, because --raise-revision=false would not help. The recovery reports a database that
-    // cannot be read.
-    if let Ok(database) = backend::open_read_only(files::disk().as_ref(), &files::db_path(dir)) {
-        files::check_log_fits(dir, &wal_dir, &database).map_err(failed)?;
-    }
     drop(lock);
     let recovery = Recovery {
         may_create: false,
@@ -73,7 +69,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         ..Recovery::new(&wal_dir, &snap_dir)
     };
     let result = match matches.is_on("raise-revision") {
-        true => recover_and_raise(dir, recovery.clone(), matches).map_err(cannot_raise),
+        true => recover_and_raise(dir, recovery.clone(), matches),
         false => force(recovery.clone()),
     };
     let result = result.and_then(|outcome| {
@@ -106,36 +102,41 @@ fn recover_and_raise(
     recovery: Recovery,
     matches: &Matches,
 ) -> Result<Outcome, Failure> {
-    files::check_trusted(dir)?;
+    let member = files::open_member(dir, matches)?;
+    files::check_trusted(dir).map_err(|why| cannot_raise(why.text))?;
     let disk = files::disk();
     // The closure releases the lock, which the recovery takes again.
-    let (position, commit) =
-        Inspected::of_directory(dir, matches).map(|it| (it.position, it.commit))?;
+    let inspected = Inspected::of_member(member).map(|it| (it.position, it.commit));
+    let (position, commit) = inspected.map_err(|why| cannot_raise(why.text))?;
     let mut stored =
-        recovery.inspect(disk.as_ref()).ok_or_else(|| failed("the log cannot be read"))?;
+        recovery.inspect(disk.as_ref()).ok_or_else(|| cannot_raise("the log cannot be read"))?;
     let identity = Identity { member: stored.id, cluster: stored.cluster };
     let us = stored.members.remove(&stored.id).ok_or_else(|| {
-        failed(format!(
+        cannot_raise(format!(
             "member {:x} is not in its own list of members; save its data with `etchutl salvage`, and restore that file",
             stored.id
         ))
     })?;
     let recovery = Recovery { new_member: us, state: salvage::state_config(), ..recovery };
     let revision = recovery.recover_alone(&disk, (position.term, position.index), time::unix_ms());
+    let revision = revision.map_err(|why| match why {
+        // A recovery that keeps the revision would fail in the same way.
+        RecoverError::Mismatch(_) => failed(why),
+        _ => cannot_raise(why),
+    })?;
     let forced = Forced {
         wal_commit: commit,
         commit: position.index,
         uncommitted: position.index.saturating_sub(commit),
         removed: stored.members.into_values().collect(),
     };
-    Ok((identity, forced, Some(revision.map_err(failed)?)))
+    Ok((identity, forced, Some(revision)))
 }
 
-fn cannot_raise(failure: Failure) -> Failure {
+fn cannot_raise(why: impl Display) -> Failure {
     failed(format!(
-        "cannot raise the revision: {}. To recover without raising the revision, add --raise-revision=false, and \
-         afterwards restart all clients that watch or cache keys",
-        failure.text
+        "cannot raise the revision: {why}. To recover without raising the revision, add --raise-revision=false, and \
+         afterwards restart all clients that watch or cache keys"
     ))
 }
 

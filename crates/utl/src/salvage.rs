@@ -46,9 +46,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if found.map_err(|why| failed(go::io_error("stat", Path::new(target), &why)))?.is_some() {
         return Err(failed(format!("{target} exists already")));
     }
-    let wal_dir = files::given_wal_dir(dir, matches);
-    let (root, _lock) = files::open_to_read(&files::db_path(dir), matches)?;
-    files::check_log_fits(dir, &wal_dir, &root).map_err(failed)?;
+    let files::Member { database: root, lock: _lock, wal_dir, .. } =
+        files::open_member(dir, matches)?;
     if let Err(why) = torn::check_buckets(&root) {
         eprintln!(
             "Warning: {why}, so the snapshot may lack any keys, users and leases that are not in the log"

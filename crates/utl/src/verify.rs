@@ -123,7 +123,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         None
     } else {
         let wal_dir = files::given_wal_dir(path, matches);
-        findings.take("log", files::check_log_fits(path, &wal_dir, &snapshot));
+        findings.take("log", files::check_log_fits(&files::snap_dir(path), &wal_dir, &snapshot));
         check_files(path, &wal_dir, &mut findings)
     };
     let checked = check_database(&snapshot, log.as_ref(), &mut findings);

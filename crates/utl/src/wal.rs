@@ -29,10 +29,7 @@ pub fn command() -> Command {
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
-    let dir = match matches.text("wal-dir") {
-        "" => files::wal_dir(Path::new(&matches.args[0])),
-        dir => dir.into(),
-    };
+    let dir = files::given_wal_dir(Path::new(&matches.args[0]), matches);
     let start = matches.unsigned("start-index");
     let mut printed = Ok(());
     let visit = |at: Position, kind: RecordKind, data: &[u8]| {

@@ -81,6 +81,11 @@ fn take_survey(peers: &Peers) -> Result<(Survey, Option<Finding>), Failure> {
             if matches!(error, Error::Deadline { sent: true }) && peers.parts.has_password() {
                 why = format!("{why}. {SLOW_LOGIN}");
             }
+            if crate::usage::is_unknown(&error) {
+                why = format!(
+                    "{why}. Only etch 0.8.0 and later report the status there, so give --peer-url"
+                );
+            }
             let peer_ports = [text, cause].join(": ");
             let cause = format!(
                 "The client ports, which need root: {why}. The peer ports: {}",

@@ -299,7 +299,7 @@ fn position(snapshot: &Snapshot) -> (u64, u64) {
 }
 
 /// Parses the term and index from the name of a snapshot file.
-fn parse_name(name: &str) -> Option<(u64, u64)> {
+pub fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (term, index) = name.strip_suffix(".snap")?.split_once('-')?;
     Some((hex(term)?, hex(index)?))
 }

@@ -87,7 +87,7 @@ fn the_tree_says_what_was_put_into_it() {
 }
 
 /// The snapshot message is sent before the database, and the receiver has five seconds to read it
-/// (etcd 3568).
+/// (etcd issue 3568).
 #[test]
 fn i16377_the_tree_is_small_however_many_members_there_were() {
     let member = |id| MemberRecord {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use etch_api::pb::walpb;
 use etch_disk::fs::{Disk, Open, absent_as_none, read_all};
 use etch_state::members::Member;
 
@@ -39,10 +40,10 @@ impl Recovery {
     pub(super) fn forget_restore(
         &self,
         disk: &dyn Disk,
-        log_start: u64,
+        start: &walpb::Snapshot,
         applied: u64,
     ) -> Result<(), RecoverError> {
-        let names = self.signs_of_another_log(disk, log_start, applied)?;
+        let names = self.signs_of_another_log(disk, start, applied)?;
         names.iter().try_for_each(|name| set(disk, &self.snap_dir.join(name), false))
     }
 

@@ -30,8 +30,8 @@ impl Recovery {
         force: Option<ForceCheck<'_>>,
     ) -> Result<Recovered, RecoverError> {
         let at = self.log_start(disk, state.index())?;
-        self.check_log_knows_restore(disk.as_ref(), at.index(), state.index())?;
-        self.forget_restore(disk.as_ref(), at.index(), state.index())?;
+        self.check_log_knows_restore(disk.as_ref(), &at, state.index())?;
+        self.forget_restore(disk.as_ref(), &at, state.index())?;
         // Opening syncs the WAL, so it comes before the rename: the member cannot start on the leader's database
         // without a durable record of its snapshot.
         let mut loader = Loader::new(state.index(), self.memory);
@@ -91,7 +91,11 @@ impl Recovery {
     /// may pass that index before the database does. No other snapshot is skipped: a database that
     /// is older than such a snapshot was replaced externally, and the entries before a leader's
     /// snapshot may never have been committed.
-    fn log_start(&self, disk: &Arc<dyn Disk>, reached: u64) -> Result<walpb::Snapshot, WalError> {
+    pub(crate) fn log_start(
+        &self,
+        disk: &Arc<dyn Disk>,
+        reached: u64,
+    ) -> Result<walpb::Snapshot, WalError> {
         let snapshots = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
         let was_sent = |index| {
             snap::was_sent(disk.as_ref(), &self.snap_dir, index)

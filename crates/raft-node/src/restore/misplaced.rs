@@ -4,11 +4,13 @@
 //! the old entries to the restored database.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use etch_api::pb::walpb;
 use etch_disk::backend;
 use etch_disk::fs::Disk;
-use etch_disk::snap::DATABASE;
+use etch_disk::snap::{self, DATABASE};
 use etch_disk::wal;
 use etch_state::offline;
 
@@ -35,15 +37,23 @@ impl Recovery {
         (is_other && offline::consistent_index(&database).ok()? == restored.index).then_some(place)
     }
 
-    /// Fails if the directory was restored, but the log in `--wal-dir` is older than that restore. `log_start` is the
-    /// index of the log's last snapshot, and `applied` is the database's index.
-    pub fn check_log_knows_restore(
+    /// Fails if a start would refuse the log because of a restore. `applied` is the database's index. A log that cannot
+    /// be read is no reason to fail.
+    pub fn check_log_fits(&self, disk: &Arc<dyn Disk>, applied: u64) -> Result<(), RecoverError> {
+        self.check_no_misplaced_log(disk.as_ref())?;
+        let Ok(start) = self.log_start(disk, applied) else { return Ok(()) };
+        self.check_log_knows_restore(disk.as_ref(), &start, applied)
+    }
+
+    /// Fails if the directory was restored, but the log in `--wal-dir` is older than that restore. `start` is the log's
+    /// last snapshot, and `applied` is the database's index.
+    pub(crate) fn check_log_knows_restore(
         &self,
         disk: &dyn Disk,
-        log_start: u64,
+        start: &walpb::Snapshot,
         applied: u64,
     ) -> Result<(), RecoverError> {
-        let files = self.signs_of_another_log(disk, log_start, applied)?;
+        let files = self.signs_of_another_log(disk, start, applied)?;
         let place = self.member_dir().join("wal");
         // etcd also runs with an old log, or creates a new one. A database that has changed although the restore's log
         // is unused has followed such a log.
@@ -68,7 +78,7 @@ impl Recovery {
     pub(crate) fn signs_of_another_log(
         &self,
         disk: &dyn Disk,
-        log_start: u64,
+        start: &walpb::Snapshot,
         applied: u64,
     ) -> Result<Vec<String>, RecoverError> {
         // Lossy: a directory that cannot be read is no evidence of a restore.
@@ -76,26 +86,33 @@ impl Recovery {
         let own_id = self.restore_id(disk)?;
         let log = self.log_metadata::<RestoreId>(disk);
         let has_other_id = log.is_some_and(|log| log.id != own_id);
-        let is_snapshot = |name: &str| {
-            name.starts_with(&format!("{TERM:016x}-"))
-                && Path::new(name).extension().is_some_and(|it| it == "snap")
-        };
-        names.retain(|name| match name.as_str() {
-            RESTORE_ID => own_id.is_some() && has_other_id,
-            // The log of any restore records the restore's snapshot.
-            name if log_start == 0 => is_snapshot(name),
+        // A member writes the file of a snapshot before it writes the record, and deletes the oldest files first.
+        let newest = Some((start.term(), start.index()));
+        let lacks_file = !names.iter().any(|name| snap::parse_name(name) == newest);
+        names.retain(|name| match snap::parse_name(name) {
             // Another program has made this restore, unless the file with the ID was deleted later.
-            name => {
-                own_id.is_none()
-                    && has_other_id
-                    && name == format!("{TERM:016x}-{applied:016x}.snap")
+            Some((TERM, index)) if index == applied && own_id.is_none() && has_other_id => true,
+            // The log of a restore begins with the restore's snapshot, and the database reaches its later snapshots.
+            Some((TERM, index)) => {
+                lacks_file
+                    && (!(1..=applied).contains(&start.index()) || self.lacks_record(disk, index))
             }
+            Some(_) => false,
+            None => name == RESTORE_ID && own_id.is_some() && has_other_id,
         });
         Ok(names)
     }
 
+    /// Whether the log reaches back to `index`, but has no record of a restore's snapshot there. A log that cannot be
+    /// read is no evidence.
+    fn lacks_record(&self, disk: &dyn Disk, index: u64) -> bool {
+        let is_record = |it: &walpb::Snapshot| (it.term(), it.index()) == (TERM, index);
+        wal::segments(disk, &self.wal_dir).is_ok_and(|all| all.iter().any(|it| it.index <= index))
+            && wal::valid_snapshots(disk, &self.wal_dir).is_ok_and(|all| !all.iter().any(is_record))
+    }
+
     /// Refuses a directory that has a [misplaced log](Recovery::misplaced_log).
-    pub fn check_no_misplaced_log(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
+    pub(crate) fn check_no_misplaced_log(&self, disk: &dyn Disk) -> Result<(), RecoverError> {
         let Some(place) = self.misplaced_log(disk) else { return Ok(()) };
         let (place, wal_dir) = (place.display(), self.wal_dir.display());
         Err(RecoverError::Refused(format!(

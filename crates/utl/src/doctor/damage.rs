@@ -80,6 +80,8 @@ pub fn look(
             out.push(misplaced_log(&place, wal, targets));
         } else if is_empty(wal) {
             out.push(no_log(wal, targets));
+        } else if let Err(why) = crate::files::check_log_fits(snap, wal, database) {
+            out.push(old_log(&why, targets));
         } else {
             log = faults(|found| {
                 read = verify::check_log(wal, snap, found);
@@ -213,7 +215,7 @@ fn misplaced_log(place: &Path, wal: &Path, targets: &[Target]) -> Finding {
 }
 
 /// Returns the finding for a log from before a restore. `why` also says what to do.
-pub fn old_log(why: &RecoverError, targets: &[Target]) -> Finding {
+fn old_log(why: &RecoverError, targets: &[Target]) -> Finding {
     let what = "the log may be older than the restored database";
     Finding::new("old-log", what, why.to_string()).on(targets, |target| match target {
         Target::Etch => Some((Severity::Error, "does not start")),

@@ -215,7 +215,9 @@ impl Doctor<'_> {
             return Ok(());
         };
         // `damage::look` has reported a WAL that stays unreadable, but not an error that passes.
-        let is_reported = |f: &Finding| f.code.starts_with("damaged-") || f.code == "missing-log";
+        let is_reported = |f: &Finding| {
+            f.code.starts_with("damaged-") || matches!(f.code, "missing-log" | "old-log")
+        };
         let log = match Log::read(wal, snap, data) {
             Err(why) if !out.iter().any(is_reported) => return Err(Failure::new(exit::ERROR, why)),
             log => log.ok(),
@@ -224,11 +226,6 @@ impl Doctor<'_> {
         if let Some(log) = &log {
             let (files, disk) = (Recovery::new(wal, snap), RealDisk::new());
             let has_run_etch = files.has_run_etch(&disk, has_checksums).map_err(crate::failed)?;
-            if !out.iter().any(|finding| finding.code == "missing-log") {
-                let start = log.start.note.index();
-                let known = files.check_log_knows_restore(&disk, start, data.applied);
-                out.extend(known.err().map(|why| damage::old_log(&why, targets)));
-            }
             let stage = self.settings.get("v2-deprecation");
             let may_drop = has_run_etch || stage.is_some_and(etch_config::may_drop_v2_content);
             versions::old_requests(log, may_drop, targets, out);

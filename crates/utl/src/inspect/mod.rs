@@ -59,7 +59,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     match &matches.args[..] {
         [] => Err(failed("requires at least 1 arg(s), only received 0")),
         [dir] if is_dir(&dir) && files::has_member(Path::new(dir)) => {
-            show(matches, &Inspected::of_directory(Path::new(dir), matches)?.details)
+            let member = files::open_member(Path::new(dir), matches)?;
+            show(matches, &Inspected::of_member(member)?.details)
         }
         _ => ranking::run(matches),
     }
@@ -90,13 +91,10 @@ impl Inspected {
         Ok(Self { commit: position.applied, position, details: Vec::new(), database, lock })
     }
 
-    /// Reads the database and the log of a stopped member. The log may be in `--wal-dir`.
-    pub fn of_directory(dir: &Path, matches: &Matches) -> Result<Self, Failure> {
-        let wal_dir = files::given_wal_dir(dir, matches);
-        let (database, lock) = files::open_to_read(&files::db_path(dir), matches)?;
-        files::check_log_fits(dir, &wal_dir, &database).map_err(failed)?;
-        let (position, commit, details) =
-            read(&database, &wal_dir, &files::snap_dir(dir)).map_err(failed)?;
+    /// Reads the database and the log of a stopped member.
+    pub fn of_member(member: files::Member) -> Result<Self, Failure> {
+        let files::Member { database, lock, snap_dir, wal_dir } = member;
+        let (position, commit, details) = read(&database, &wal_dir, &snap_dir).map_err(failed)?;
         Ok(Self { position, commit, details, database, lock })
     }
 }

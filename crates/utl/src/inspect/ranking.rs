@@ -87,7 +87,7 @@ fn read(path: &Path, matches: &Matches) -> Result<Inspected, Failure> {
         return Inspected::of_file(path, matches);
     }
     files::check_trusted(path)?;
-    Inspected::of_directory(path, matches)
+    Inspected::of_member(files::open_member(path, matches)?)
 }
 
 /// Groups the copies so that all copies of a group have matching histories.

@@ -19,6 +19,9 @@ use prost::Message as _;
 
 use crate::{doctor, failed, files, salvage, torn};
 
+/// The advice for a log that does not fit the database.
+const CHECK_WAL_DIR: &str = "Check that --wal-dir is not missing or wrong";
+
 /// Fails for a torn copy. A damaged row fails only the reads that need the row.
 fn refuse_torn(root: &backend::Snapshot) -> Result<(), Failure> {
     match torn::check_copy(root) {
@@ -52,10 +55,8 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     if matches!(path.join("member").try_exists(), Ok(false)) {
         return Err(failed(doctor::no_member(path)));
     }
-    let (root, lock) = files::open_to_read(&files::db_path(path), matches)?;
+    let files::Member { database: root, lock, wal_dir, .. } = files::open_member(path, matches)?;
     refuse_torn(&root)?;
-    let wal_dir = files::given_wal_dir(path, matches);
-    files::check_log_fits(path, &wal_dir, &root).map_err(failed)?;
     let in_log =
         |why: anyhow::Error| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
     let disk = files::disk();
@@ -63,16 +64,21 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let mut state = load(root)?;
     let newest =
         snapshots.newest_record(&wal_dir, |_| Ok(true)).map_err(|why| in_log(why.into()))?;
-    let index = newest.map_or(0, |snapshot| snapshot.index());
-    if index > state.index()
-        && snap::was_sent(disk.as_ref(), snapshots.dir(), index).map_err(failed)?
-    {
-        // The member stopped after receiving a snapshot from the leader, but before installing it. Load the received
-        // database instead.
-        let sent = snapshots.db_path(index);
-        state = load(
-            backend::open_read_only(disk.as_ref(), &sent).map_err(|why| files::invalid(&why))?,
-        )?;
+    if let Some(newest) = newest.filter(|snapshot| snapshot.index() > state.index()) {
+        let index = newest.index();
+        if snap::was_sent(disk.as_ref(), snapshots.dir(), index).map_err(failed)? {
+            // The member stopped after receiving a snapshot from the leader, but before installing it. Load the
+            // received database instead.
+            let sent = snapshots.db_path(index);
+            state = load(
+                backend::open_read_only(disk.as_ref(), &sent)
+                    .map_err(|why| files::invalid(&why))?,
+            )?;
+        } else if snapshots.find(&[newest]).map_err(failed)?.snapshot.is_none() {
+            return Err(in_log(anyhow!(
+                "it has a snapshot at entry {index}, which this data directory lacks. {CHECK_WAL_DIR}"
+            )));
+        }
     }
     let log = salvage::log_after(path, &wal_dir, state.index()).map_err(in_log)?;
     let owner = Metadata::decode(log.metadata.clone()).map_err(|why| in_log(why.into()))?.node_id();
@@ -85,6 +91,13 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     {
         return Err(in_log(anyhow!(
             "it is that of member {owner:x}, which the database does not know: files of two members, or of one that has not caught up"
+        )));
+    }
+    if log.last_index < state.index() {
+        return Err(in_log(anyhow!(
+            "it ends at entry {}, but the database has entries up to {}. {CHECK_WAL_DIR}",
+            log.last_index,
+            state.index()
         )));
     }
     Ok((state, lock))

@@ -49,10 +49,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         print_line("using default transformer")?;
     }
     let dir = Path::new(matches.text("data-dir"));
-    let wal_dir = match matches.text("wal-dir") {
-        "" => files::wal_dir(dir),
-        dir => dir.into(),
-    };
+    let wal_dir = files::given_wal_dir(dir, matches);
     let old = read(dir, &wal_dir).map_err(failed)?;
     let Some(keys) = old.store.get(KEYS) else {
         return print_line("no v2 keys to migrate");

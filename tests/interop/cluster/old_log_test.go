@@ -1,0 +1,243 @@
+package cluster
+
+// Logs from before a restore, which would undo the restore, each beside its nearest legitimate case.
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"etch.test/interop/harness"
+)
+
+// TestOldLogBesideARestoreElsewhere: the restore has got another --wal-dir than the server, which still has its old log.
+func TestOldLogBesideARestoreElsewhere(t *testing.T) {
+	t.Parallel()
+	old, restored := filepath.Join(t.TempDir(), "wal"), filepath.Join(t.TempDir(), "wal")
+	s := harness.StartServer(t, "etch", "--wal-dir="+old)
+	putKey(t, s, "a")
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup, "--wal-dir="+restored), "exit status 0")
+	if d, _ := harness.Doctor(t, s.Dir, "--wal-dir", old); d.SeverityOf("old-log") != "error" {
+		t.Errorf("doctor: %+v", d)
+	}
+	harness.EndsWith(t, s, "may be older than the restore")
+	harness.Fine(t, os.Symlink(old, filepath.Join(s.Dir, "member", "wal")))
+	s.Args = nil
+	harness.EndsWith(t, s, "may be older than the restore")
+	harness.Fine(t, os.Remove(filepath.Join(s.Dir, "member", "wal")))
+	s.Args = []string{"--wal-dir=" + restored}
+	s.Start(t)
+	hasKey(t, s, "a")
+
+	// The log of the first restore has the same IDs and the same snapshot as the log of a second restore.
+	harness.OK[*clientv3.DeleteResponse](t)(harness.NewClient(t, s).Delete(t.Context(), "a"))
+	s.Stop(t, syscall.SIGTERM)
+	second := filepath.Join(t.TempDir(), "wal")
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup, "--wal-dir="+second), "exit status 0")
+	if d, _ := harness.Doctor(t, s.Dir, "--wal-dir", restored); d.SeverityOf("old-log") != "error" {
+		t.Errorf("doctor after the second restore: %+v", d)
+	}
+	harness.EndsWith(t, s, "may be older than the restore")
+
+	for _, command := range [][]string{
+		{"verify", s.Dir}, {"inspect", s.Dir}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}, {"get", s.Dir, "a"}, {"export", s.Dir, ""},
+	} {
+		out := harness.Utl(harness.AsEtcdutl(t), ".", append(command, "--wal-dir="+restored)...)
+		harness.HasParts(t, command[0], out, "may be older than the restore", "exit status 1")
+	}
+	out := harness.Utl(harness.AsEtcdutl(t), ".", "recover", s.Dir, "--wal-dir="+restored)
+	harness.HasParts(t, "recover", out, "may be older than the restore", "exit status 1")
+	if strings.Contains(out, "--raise-revision") {
+		t.Errorf("recover advises a flag that does not help: %s", out)
+	}
+
+	// A first start with the right log, by etcd or by etch, does not make the old log acceptable.
+	for _, program := range []string{"etcd", "etch"} {
+		s.Program, s.Args = program, []string{"--wal-dir=" + second}
+		s.Start(t)
+		s.Stop(t, syscall.SIGTERM)
+		s.Program, s.Args = "etch", []string{"--wal-dir=" + restored}
+		harness.EndsWith(t, s, "may be older than the restore")
+	}
+	harness.Fine(t, os.RemoveAll(restored))
+	harness.Fine(t, os.Rename(second, restored))
+	s.Start(t)
+	hasKey(t, s, "a")
+
+	// etcd's tool writes no ID, but the old log has one.
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, "--wal-dir="+second), "exit status 0")
+	harness.EndsWith(t, s, "may be older than the restore")
+}
+
+// TestOldLogAfterARestoreByEtcd: the restore has no ID, but its snapshot is missing from the old log.
+func TestOldLogAfterARestoreByEtcd(t *testing.T) {
+	t.Parallel()
+	old := filepath.Join(t.TempDir(), "wal")
+	s := harness.StartServer(t, "etch", "--wal-dir="+old)
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	putKey(t, s, "a")
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup), "exit status 0")
+	out := harness.Utl(harness.AsEtcdutl(t), ".", "salvage", s.Dir, filepath.Join(t.TempDir(), "db"), "--wal-dir="+old)
+	harness.HasParts(t, "salvage", out, "restored without --wal-dir", "exit status 1")
+	if d, _ := harness.Doctor(t, s.Dir, "--wal-dir", old); d.SeverityOf("missing-log") != "error" || d.SeverityOf("old-log") != "" {
+		t.Errorf("doctor must report the mistake once: %+v", d)
+	}
+
+	place, aside := filepath.Join(s.Dir, "member", "wal"), filepath.Join(s.Dir, "aside")
+	harness.Fine(t, os.Rename(place, aside))
+	harness.Fine(t, os.Symlink(old, place))
+	s.Args = nil
+	harness.EndsWith(t, s, "may be older than the restore")
+
+	harness.Fine(t, os.Remove(place))
+	harness.Fine(t, os.Rename(aside, place))
+	s.Start(t)
+	s.Stop(t, syscall.SIGTERM)
+	s.Args = []string{"--wal-dir=" + old}
+	harness.EndsWith(t, s, "may be older than the restore")
+	harness.Fine(t, os.RemoveAll(place))
+	harness.Fine(t, os.Symlink(old, place))
+	s.Args = nil
+	harness.EndsWith(t, s, "may be older than the restore")
+}
+
+// TestOldLogWithSnapshots: etcd's restore has no ID, and the old log has raft snapshots of its own.
+func TestOldLogWithSnapshots(t *testing.T) {
+	t.Parallel()
+	old, restored, tool := "--wal-dir="+t.TempDir()+"/wal", "--wal-dir="+t.TempDir()+"/wal", harness.AsEtcdutl(t)
+	s := harness.StartServer(t, "etch", old, "--snapshot-count=20")
+	write := func(value string, count int) {
+		client := harness.NewClient(t, s)
+		for range count {
+			harness.PutValue(t, client, "key", value)
+		}
+		s.Stop(t, syscall.SIGTERM)
+	}
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	write("old", 50)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, restored), "exit status 0")
+
+	// The restored database is behind the old log's last snapshot, then within the old log, and then beyond its end.
+	for range 3 {
+		s.Args = []string{old}
+		harness.EndsWith(t, s, "may be older than the restore")
+		for _, command := range [][]string{
+			{"verify", s.Dir}, {"inspect", s.Dir}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")},
+			{"get", s.Dir, "key"}, {"export", s.Dir, ""}, {"recover", s.Dir},
+		} {
+			harness.HasParts(t, command[0], harness.Utl(tool, ".", append(command, old)...), "may be older than the restore", "exit status 1")
+		}
+		if d, _ := harness.Doctor(t, s.Dir, old); d.SeverityOf("old-log") != "error" || d.SeverityOf("damaged-database") != "" {
+			t.Errorf("doctor: %+v", d)
+		}
+		s.Args = []string{restored}
+		s.Start(t)
+		write("new", 44)
+		harness.HasParts(t, "get", harness.Utl(tool, ".", "get", s.Dir, "key", restored), "new", "exit status 0")
+	}
+
+	// The restore's own log needs no file for its last snapshot.
+	s.Args = []string{restored, "--snapshot-count=20"}
+	s.Start(t)
+	write("new", 1)
+	files := harness.OK[[]string](t)(filepath.Glob(filepath.Join(s.Dir, "member", "snap", "*.snap")))
+	harness.Fine(t, os.Remove(files[1]))
+	s.Args = []string{restored}
+	s.Start(t)
+	hasKey(t, s, "key")
+	s.Stop(t, syscall.SIGTERM)
+
+	// Once the restore's snapshot is purged, the old log still does not reach the database.
+	harness.Fine(t, os.Remove(files[0]))
+	for _, command := range [][]string{{"get", s.Dir, "key"}, {"verify", s.Dir}} {
+		harness.HasParts(t, command[0], harness.Utl(tool, ".", append(command, old)...), "--wal-dir is not missing or wrong", "exit status 1")
+	}
+	out := harness.Utl(tool, ".", "recover", s.Dir, old)
+	harness.HasParts(t, "recover", out, "holds entries up to", "exit status 1")
+	if strings.Contains(out, "--raise-revision") {
+		t.Errorf("recover advises a flag that does not help: %s", out)
+	}
+
+	// Nor is a log read that is a snapshot ahead of the database.
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, "--wal-dir="+t.TempDir()+"/wal"), "exit status 0")
+	harness.Fine(t, os.Remove(files[0]))
+	harness.HasParts(t, "get", harness.Utl(tool, ".", "get", s.Dir, "key", old), "which this data directory lacks", "exit status 1")
+}
+
+// TestLogThatEtcdCreatesAfterARestore: the restore lacked --wal-dir, so etcd has begun a new log, which is now the right one.
+func TestLogThatEtcdCreatesAfterARestore(t *testing.T) {
+	t.Parallel()
+	for name, tool := range map[string]string{"etch": harness.AsEtcdutl(t), "etcd": harness.Programs["etcdutl"]} {
+		t.Run(name, func(t *testing.T) {
+			s := harness.StartServer(t, "etcd")
+			putKey(t, s, "a")
+			backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+			s.Stop(t, syscall.SIGTERM)
+			harness.HasParts(t, "restore", harness.RestoreServer(t, s, tool, backup), "exit status 0")
+			s.Args = []string{"--wal-dir=" + filepath.Join(t.TempDir(), "wal")}
+			s.Start(t)
+			putKey(t, s, "b")
+			s.Stop(t, syscall.SIGTERM)
+			s.Program = "etch"
+			for range 2 {
+				s.Start(t)
+				hasKey(t, s, "a")
+				hasKey(t, s, "b")
+				s.Stop(t, syscall.SIGTERM)
+				harness.Fine(t, os.RemoveAll(filepath.Join(s.Dir, "member", "wal")))
+			}
+		})
+	}
+}
+
+// TestNewClusterOnTheRestOfARestore: the files that a restore leaves beside the database must not refuse a new log.
+func TestNewClusterOnTheRestOfARestore(t *testing.T) {
+	t.Parallel()
+	s := harness.StartServer(t, "etch")
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup), "exit status 0")
+	harness.Fine(t, os.Remove(harness.DatabaseOf(s)))
+	harness.Fine(t, os.RemoveAll(filepath.Join(s.Dir, "member", "wal")))
+	s.Start(t)
+	putKey(t, s, "a")
+	s.Stop(t, syscall.SIGTERM)
+	s.Start(t)
+	hasKey(t, s, "a")
+}
+
+// TestRestartOfARestoreBeforeItsFirstCommit: the log has grown but the database has not, as with an old log.
+func TestRestartOfARestoreBeforeItsFirstCommit(t *testing.T) {
+	t.Parallel()
+	// etcd runs on the log where the restore has put it, and etch on a log that was moved.
+	for first, used := range map[string]string{"etcd": "restored", "etch": "moved"} {
+		t.Run(first, func(t *testing.T) {
+			logs := t.TempDir()
+			s := harness.StartServer(t, first)
+			backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+			s.Stop(t, syscall.SIGTERM)
+			harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.AsEtcdutl(t), backup, "--wal-dir="+logs+"/restored"), "exit status 0")
+			if used != "restored" {
+				harness.Fine(t, os.Rename(logs+"/restored", logs+"/"+used))
+			}
+			database := harness.DatabaseOf(s)
+			restored := harness.OK[[]byte](t)(os.ReadFile(database))
+			s.Args = []string{"--wal-dir=" + logs + "/" + used}
+			s.Start(t)
+			putKey(t, s, "a")
+			s.Stop(t, syscall.SIGKILL)
+			harness.Fine(t, os.WriteFile(database, restored, 0o600))
+			s.Program = "etch"
+			s.Start(t)
+			hasKey(t, s, "a")
+		})
+	}
+}
