@@ -6,14 +6,16 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::anyhow;
-use etch_api::pb::raftpb::{Entry, HardState};
+use anyhow::{anyhow, ensure};
+use etch_api::pb::etcdserverpb::Metadata;
+use etch_api::pb::raftpb::{ConfChange, Entry, EntryType, HardState};
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend, Bolt, Snapshot};
 use etch_disk::fs::{Open, absent_as_none};
 use etch_disk::wal::{self, RecordKind};
 use etch_gotext as go;
 use etch_raft_node::restore::digest;
+use etch_state::members::Members;
 use etch_state::mvcc::salvage::{self, Losses};
 use etch_state::{StateConfig, offline};
 use prost::Message as _;
@@ -56,7 +58,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let applied = offline::consistent_index(&root).map_err(|why| files::invalid(&why))?;
     let unreadable = |why| format!("cannot read the WAL in {}: {why}", wal_dir.display());
     let (entries, lost_entries) = match log_after(dir, &wal_dir, applied) {
-        Ok(log) => (log.entries, String::new()),
+        Ok(log) => {
+            // A damaged table of members is no evidence against the log.
+            let members = Members::load(&root).unwrap_or_default();
+            check_owner(&members, &log).map_err(|why| failed(unreadable(why)))?;
+            (log.entries, String::new())
+        }
         // A directory without a log is more likely a wrong --wal-dir than damage.
         Err(why) if !wal::exists(files::disk().as_ref(), &wal_dir).map_err(failed)? => {
             return Err(failed(unreadable(why)));
@@ -111,8 +118,36 @@ pub fn log_after(data_dir: &Path, wal_dir: &Path, applied: u64) -> anyhow::Resul
     let start = snapshots.newest_record(wal_dir, |snapshot| Ok(snapshot.index() <= applied))?;
     let start = start.ok_or_else(|| anyhow!("it begins after the database's index {applied}"))?;
     let mut log = wal::read(disk.as_ref(), wal_dir, &start)?;
+    ensure!(
+        log.last_index >= applied,
+        "it ends at entry {}, but the database has entries up to {applied}: files of two members, or a WAL that has \
+         lost its end. Check that --wal-dir is not missing or wrong",
+        log.last_index
+    );
     log.entries.retain(|entry| entry.index() > applied);
     Ok(log)
+}
+
+/// Fails if the result of [`log_after`] is the log of a member that the database does not know.
+pub fn check_owner(members: &Members, log: &wal::Recovered) -> anyhow::Result<()> {
+    let owner = Metadata::decode(log.metadata.clone())?.node_id();
+    // The addition of a new member may be only in the log.
+    let names_owner = |entry: &Entry| {
+        entry.r#type() == EntryType::EntryConfChange
+            && ConfChange::decode(entry.data()).is_ok_and(|change| change.node_id() == owner)
+    };
+    let is_known = members.is_empty() || members.get(owner).is_some() || members.is_removed(owner);
+    // A read replica is no member, so the snapshots in its own log do not list it either.
+    let is_replica = log.conf_state.as_ref().is_some_and(|listed| {
+        !listed.voters.is_empty()
+            && !listed.voters.iter().chain(&listed.learners).any(|id| *id == owner)
+    });
+    ensure!(
+        is_known || is_replica || log.entries.iter().any(names_owner),
+        "it is that of member {owner:x}, which the database does not know: files of two members, or of one that has \
+         not caught up"
+    );
+    Ok(())
 }
 
 /// Reads the committed entries after the index `applied` from a damaged WAL, up to the first damage.

@@ -166,10 +166,55 @@ func TestOldLogWithSnapshots(t *testing.T) {
 		t.Errorf("recover advises a flag that does not help: %s", out)
 	}
 
-	// Nor is a log read that is a snapshot ahead of the database.
-	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, "--wal-dir="+t.TempDir()+"/wal"), "exit status 0")
+	// A log that is a snapshot ahead of the database lacks the database's own snapshots.
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup), "exit status 0")
+	s.Args = []string{"--snapshot-count=5"}
+	s.Start(t)
+	write("new", 10)
 	harness.Fine(t, os.Remove(files[0]))
-	harness.HasParts(t, "get", harness.Utl(tool, ".", "get", s.Dir, "key", old), "which this data directory lacks", "exit status 1")
+	for _, command := range [][]string{{"get", s.Dir, "key"}, {"inspect", s.Dir}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}} {
+		harness.HasParts(t, command[0], harness.Utl(tool, ".", append(command, old)...), "belongs to another database", "exit status 1")
+	}
+}
+
+// TestSalvageOfAnOlderCopyWithItsLog: the disk of the database was rolled back, and the disk of the log was not.
+func TestSalvageOfAnOlderCopyWithItsLog(t *testing.T) {
+	t.Parallel()
+	log, older, tool := "--wal-dir="+t.TempDir()+"/wal", t.TempDir(), harness.AsEtcdutl(t)
+	s := harness.NewServer(t, "etch")
+	s.Args = []string{log, "--snapshot-count=5"}
+	for _, value := range []string{"old", "new"} {
+		s.Start(t)
+		client := harness.NewClient(t, s)
+		for range 15 {
+			harness.PutValue(t, client, "key", value)
+		}
+		s.Stop(t, syscall.SIGTERM)
+		if value == "old" {
+			harness.Fine(t, os.CopyFS(older, os.DirFS(s.Dir)))
+		}
+	}
+	saved := filepath.Join(t.TempDir(), "db")
+	harness.HasParts(t, "salvage", harness.Utl(tool, ".", "salvage", older, saved, log), "exit status 0")
+	harness.HasParts(t, "get", harness.Utl(tool, ".", "get", saved, "key"), "new", "exit status 0")
+}
+
+// TestOldLogOfARestoreWithAnotherToken: both logs have the same snapshot, so only the member's ID differs.
+func TestOldLogOfARestoreWithAnotherToken(t *testing.T) {
+	t.Parallel()
+	old, s := "--wal-dir="+t.TempDir()+"/wal", harness.StartServer(t, "etch")
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, old), "exit status 0")
+	s.Args = []string{old}
+	s.Start(t)
+	putKey(t, s, "a")
+	s.Stop(t, syscall.SIGTERM)
+	out := harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, "--wal-dir="+t.TempDir()+"/wal", "--initial-cluster-token=other")
+	harness.HasParts(t, "restore", out, "exit status 0")
+	for _, command := range [][]string{{"get", s.Dir, "a"}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}} {
+		harness.HasParts(t, command[0], harness.Utl(harness.AsEtcdutl(t), ".", append(command, old)...), "the database does not know", "exit status 1")
+	}
 }
 
 // TestLogThatEtcdCreatesAfterARestore: the restore lacked --wal-dir, so etcd has begun a new log, which is now the right one.

@@ -68,6 +68,7 @@ func TestSalvagedCopiesShowTheirLastRevision(t *testing.T) {
 	for _, s := range []*harness.Server{c.Members[0], r.Files()} {
 		snapshot := filepath.Join(t.TempDir(), "copy.db")
 		harness.RunWithInput(t, s, "utl salvage "+s.Dir+" "+snapshot, "", 0, "Snapshot saved")
+		harness.RunWithInput(t, s, "utl get "+s.Dir+" kept", "", 0, "kept\n1\n")
 		harness.RunWithInput(t, s, "utl hashkv -w json "+snapshot, "", 0, fmt.Sprintf(`"hashRevision":%d,`, revision))
 	}
 }

@@ -81,14 +81,9 @@ fn take_survey(peers: &Peers) -> Result<(Survey, Option<Finding>), Failure> {
             if matches!(error, Error::Deadline { sent: true }) && peers.parts.has_password() {
                 why = format!("{why}. {SLOW_LOGIN}");
             }
-            if crate::usage::is_unknown(&error) {
-                why = format!(
-                    "{why}. Only etch 0.8.0 and later report the status there, so give --peer-url"
-                );
-            }
             let peer_ports = [text, cause].join(": ");
             let cause = format!(
-                "The client ports, which need root: {why}. The peer ports: {}",
+                "The client ports, which need root: {why}. The peer ports, which --peer-url can name: {}",
                 peer_ports.trim_end_matches(": ")
             );
             Err(Failure::new(exit::ERROR, "no member has reported the status").because(cause))

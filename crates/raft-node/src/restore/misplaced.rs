@@ -37,12 +37,32 @@ impl Recovery {
         (is_other && offline::consistent_index(&database).ok()? == restored.index).then_some(place)
     }
 
-    /// Fails if a start would refuse the log because of a restore. `applied` is the database's index. A log that cannot
-    /// be read is no reason to fail.
+    /// Fails if the files show that the database has not followed this log, as after a restore. `applied` is the
+    /// database's index. Files that cannot be read are no reason to fail.
     pub fn check_log_fits(&self, disk: &Arc<dyn Disk>, applied: u64) -> Result<(), RecoverError> {
         self.check_no_misplaced_log(disk.as_ref())?;
         let Ok(start) = self.log_start(disk, applied) else { return Ok(()) };
-        self.check_log_knows_restore(disk.as_ref(), &start, applied)
+        self.check_log_knows_restore(disk.as_ref(), &start, applied)?;
+        // A start refuses every log that is a snapshot ahead of the database. A tool may replay such a log onto an older
+        // copy of the database, but not onto a database that has followed another log.
+        let names = disk.list(&self.snap_dir).unwrap_or_default();
+        let newest = names
+            .iter()
+            .filter_map(|name| snap::parse_name(name))
+            .filter(|it| it.1 <= applied)
+            .max();
+        if start.index() > applied
+            && lacks_file(&names, &start)
+            && newest.is_some_and(|file| self.lacks_record(disk.as_ref(), file))
+        {
+            return Err(RecoverError::Mismatch(format!(
+                "the log in {} has other snapshots than {}, so it belongs to another database. Check that --wal-dir \
+                 is not missing or wrong",
+                self.wal_dir.display(),
+                self.snap_dir.display()
+            )));
+        }
+        Ok(())
     }
 
     /// Fails if the directory was restored, but the log in `--wal-dir` is older than that restore. `start` is the log's
@@ -86,16 +106,15 @@ impl Recovery {
         let own_id = self.restore_id(disk)?;
         let log = self.log_metadata::<RestoreId>(disk);
         let has_other_id = log.is_some_and(|log| log.id != own_id);
-        // A member writes the file of a snapshot before it writes the record, and deletes the oldest files first.
-        let newest = Some((start.term(), start.index()));
-        let lacks_file = !names.iter().any(|name| snap::parse_name(name) == newest);
+        let lacks_file = lacks_file(&names, start);
         names.retain(|name| match snap::parse_name(name) {
             // Another program has made this restore, unless the file with the ID was deleted later.
             Some((TERM, index)) if index == applied && own_id.is_none() && has_other_id => true,
             // The log of a restore begins with the restore's snapshot, and the database reaches its later snapshots.
             Some((TERM, index)) => {
                 lacks_file
-                    && (!(1..=applied).contains(&start.index()) || self.lacks_record(disk, index))
+                    && (!(1..=applied).contains(&start.index())
+                        || self.lacks_record(disk, (TERM, index)))
             }
             Some(_) => false,
             None => name == RESTORE_ID && own_id.is_some() && has_other_id,
@@ -103,10 +122,10 @@ impl Recovery {
         Ok(names)
     }
 
-    /// Whether the log reaches back to `index`, but has no record of a restore's snapshot there. A log that cannot be
+    /// Whether the log reaches back to `index`, but has no record of the snapshot there. A log that cannot be
     /// read is no evidence.
-    fn lacks_record(&self, disk: &dyn Disk, index: u64) -> bool {
-        let is_record = |it: &walpb::Snapshot| (it.term(), it.index()) == (TERM, index);
+    fn lacks_record(&self, disk: &dyn Disk, (term, index): (u64, u64)) -> bool {
+        let is_record = |it: &walpb::Snapshot| (it.term(), it.index()) == (term, index);
         wal::segments(disk, &self.wal_dir).is_ok_and(|all| all.iter().any(|it| it.index <= index))
             && wal::valid_snapshots(disk, &self.wal_dir).is_ok_and(|all| !all.iter().any(is_record))
     }
@@ -121,6 +140,12 @@ impl Recovery {
              served with the log in {wal_dir} since the restore, remove {place} instead"
         )))
     }
+}
+
+/// Whether `names` lack the file of the log's last snapshot. A member writes that file before it writes the record, and
+/// deletes the oldest files first.
+fn lacks_file(names: &[String], start: &walpb::Snapshot) -> bool {
+    !names.iter().any(|name| snap::parse_name(name) == Some((start.term(), start.index())))
 }
 
 /// What tells the log of one restore from other logs.

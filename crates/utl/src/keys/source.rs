@@ -5,8 +5,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::anyhow;
-use etch_api::pb::etcdserverpb::Metadata;
 use etch_cli::{Failure, Matches};
 use etch_disk::backend::{
     self, Backend, Batch, Committed, Received, Replacement, Shrunk, Snapshot,
@@ -15,12 +13,8 @@ use etch_disk::fs::File;
 use etch_disk::{snap, wal};
 use etch_raft_node::restore::digest;
 use etch_state::State;
-use prost::Message as _;
 
 use crate::{doctor, failed, files, salvage, torn};
-
-/// The advice for a log that does not fit the database.
-const CHECK_WAL_DIR: &str = "Check that --wal-dir is not missing or wrong";
 
 /// Fails for a torn copy. A damaged row fails only the reads that need the row.
 fn refuse_torn(root: &backend::Snapshot) -> Result<(), Failure> {
@@ -64,42 +58,20 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
     let mut state = load(root)?;
     let newest =
         snapshots.newest_record(&wal_dir, |_| Ok(true)).map_err(|why| in_log(why.into()))?;
-    if let Some(newest) = newest.filter(|snapshot| snapshot.index() > state.index()) {
-        let index = newest.index();
-        if snap::was_sent(disk.as_ref(), snapshots.dir(), index).map_err(failed)? {
-            // The member stopped after receiving a snapshot from the leader, but before installing it. Load the
-            // received database instead.
-            let sent = snapshots.db_path(index);
-            state = load(
-                backend::open_read_only(disk.as_ref(), &sent)
-                    .map_err(|why| files::invalid(&why))?,
-            )?;
-        } else if snapshots.find(&[newest]).map_err(failed)?.snapshot.is_none() {
-            return Err(in_log(anyhow!(
-                "it has a snapshot at entry {index}, which this data directory lacks. {CHECK_WAL_DIR}"
-            )));
-        }
+    let index = newest.map_or(0, |snapshot| snapshot.index());
+    if index > state.index()
+        && snap::was_sent(disk.as_ref(), snapshots.dir(), index).map_err(failed)?
+    {
+        // The member stopped after receiving a snapshot from the leader, but before installing it. Load the received
+        // database instead.
+        let sent = snapshots.db_path(index);
+        state = load(
+            backend::open_read_only(disk.as_ref(), &sent).map_err(|why| files::invalid(&why))?,
+        )?;
     }
     let log = salvage::log_after(path, &wal_dir, state.index()).map_err(in_log)?;
-    let owner = Metadata::decode(log.metadata.clone()).map_err(|why| in_log(why.into()))?.node_id();
+    salvage::check_owner(&state.members(), &log).map_err(in_log)?;
     replay(&mut state, &log)?;
-    // Check that the WAL belongs to this database. Do so after the replay, because the addition of
-    // a new member may be only in the WAL.
-    if !state.members().is_empty()
-        && state.members().get(owner).is_none()
-        && !state.members().is_removed(owner)
-    {
-        return Err(in_log(anyhow!(
-            "it is that of member {owner:x}, which the database does not know: files of two members, or of one that has not caught up"
-        )));
-    }
-    if log.last_index < state.index() {
-        return Err(in_log(anyhow!(
-            "it ends at entry {}, but the database has entries up to {}. {CHECK_WAL_DIR}",
-            log.last_index,
-            state.index()
-        )));
-    }
     Ok((state, lock))
 }
 
