@@ -57,29 +57,36 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     }
     let applied = offline::consistent_index(&root).map_err(|why| files::invalid(&why))?;
     let unreadable = |why| format!("cannot read the WAL in {}: {why}", wal_dir.display());
-    let (entries, lost_entries) = match log_after(dir, &wal_dir, applied) {
-        Ok(log) => {
-            // A damaged table of members is no evidence against the log.
-            let members = Members::load(&root).unwrap_or_default();
-            check_owner(&members, &log).map_err(|why| failed(unreadable(why)))?;
-            (log.entries, String::new())
-        }
+    let (mut log, mut lost_entries) = match log_after(dir, &wal_dir, applied) {
+        Ok(log) => (log, String::new()),
         // A directory without a log is more likely a wrong --wal-dir than damage.
         Err(why) if !wal::exists(files::disk().as_ref(), &wal_dir).map_err(failed)? => {
             return Err(failed(unreadable(why)));
         }
         Err(why) => {
-            let entries = entries_before_damage(&wal_dir, applied);
-            let last = entries.last().map_or(applied, Entry::index);
-            (entries, format!("Left out: any writes after log entry {last}: {}\n", unreadable(why)))
+            let log = log_before_damage(&wal_dir, applied);
+            let last = log.entries.last().map_or(applied, Entry::index);
+            (log, format!("Left out: any writes after log entry {last}: {}\n", unreadable(why)))
         }
     };
+    // The table of members may be damaged, so it is no evidence against the log in the directory itself.
+    if wal_dir != files::wal_dir(dir)
+        && let Err(why) = check_owner(&Members::load(&root).unwrap_or_default(), &log)
+    {
+        log.entries.clear();
+        lost_entries = format!(
+            "Left out: any writes after log entry {applied}: {}. If that log is the right one, copy it to {}, and \
+             leave out --wal-dir\n",
+            unreadable(why),
+            files::wal_dir(dir).display()
+        );
+    }
     let work = PathBuf::from(format!("{target}.part"));
     DirBuilder::new()
         .mode(0o700)
         .create(&work)
         .map_err(|why| failed(go::io_error("mkdir", &work, &why)))?;
-    let saved = save(&root, &entries, &work, Path::new(target));
+    let saved = save(&root, &log.entries, &work, Path::new(target));
     // Ignore a cleanup error, so that it does not hide the result of `save`.
     let _ = fs::remove_dir_all(&work);
     let losses = saved.map_err(failed)?;
@@ -97,9 +104,9 @@ pub fn check_needs_no_log(database: &Path) -> Result<(), Failure> {
         let root = backend::open_read_only(files::disk().as_ref(), &path).ok()?;
         let applied = offline::consistent_index(&root).ok()?;
         let wal_dir = member.join("wal");
-        let entries = log_after(data_dir, &wal_dir, applied)
-            .map_or_else(|_| entries_before_damage(&wal_dir, applied), |log| log.entries);
-        entries.iter().any(offline::is_write).then(|| files::shell_word(data_dir))
+        let log = log_after(data_dir, &wal_dir, applied)
+            .unwrap_or_else(|_| log_before_damage(&wal_dir, applied));
+        log.entries.iter().any(offline::is_write).then(|| files::shell_word(data_dir))
     };
     find_data_dir().map_or(Ok(()), |data_dir| {
         Err(failed(format!(
@@ -128,9 +135,10 @@ pub fn log_after(data_dir: &Path, wal_dir: &Path, applied: u64) -> anyhow::Resul
     Ok(log)
 }
 
-/// Fails if the result of [`log_after`] is the log of a member that the database does not know.
+/// Fails if `log` belongs to a member that neither the database nor the entries after it know.
 pub fn check_owner(members: &Members, log: &wal::Recovered) -> anyhow::Result<()> {
-    let owner = Metadata::decode(log.metadata.clone())?.node_id();
+    // A log can be damaged before its metadata.
+    let Some(owner) = Metadata::decode(log.metadata.clone())?.node_id else { return Ok(()) };
     // The addition of a new member may be only in the log.
     let names_owner = |entry: &Entry| {
         entry.r#type() == EntryType::EntryConfChange
@@ -152,12 +160,15 @@ pub fn check_owner(members: &Members, log: &wal::Recovered) -> anyhow::Result<()
 
 /// Reads the committed entries after the index `applied` from a damaged WAL, up to the first damage.
 /// Uncommitted entries are left out, because the unreadable part may have replaced them.
-fn entries_before_damage(wal_dir: &Path, applied: u64) -> Vec<Entry> {
+fn log_before_damage(wal_dir: &Path, applied: u64) -> wal::Recovered {
+    let mut metadata = None;
     let mut entries: Vec<Entry> = Vec::new();
     let mut commit = 0;
     // Reading stops with an error at the damaged record. Ignore that error, because the caller reports the damage.
     let _ = wal::records(files::disk().as_ref(), wal_dir, applied, |_, kind, data| {
-        if kind == RecordKind::State {
+        if kind == RecordKind::Metadata {
+            metadata.get_or_insert_with(|| data.to_vec());
+        } else if kind == RecordKind::State {
             commit = HardState::decode(data).map_or(commit, |state| state.commit());
         } else if kind == RecordKind::Entry
             && let Ok(entry) = Entry::decode(data)
@@ -169,7 +180,11 @@ fn entries_before_damage(wal_dir: &Path, applied: u64) -> Vec<Entry> {
         }
     });
     entries.retain(|entry| entry.index() <= commit);
-    entries
+    wal::Recovered {
+        metadata: metadata.unwrap_or_default().into(),
+        entries,
+        ..wal::Recovered::default()
+    }
 }
 
 /// Returns the state machine settings for applying WAL entries offline, where the member's flags are unknown. The

@@ -3,6 +3,7 @@ package cluster
 // Logs from before a restore, which would undo the restore, each beside its nearest legitimate case.
 
 import (
+	"bytes"
 	"os"
 	"path/filepath"
 	"strings"
@@ -208,13 +209,34 @@ func TestOldLogOfARestoreWithAnotherToken(t *testing.T) {
 	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, old), "exit status 0")
 	s.Args = []string{old}
 	s.Start(t)
-	putKey(t, s, "a")
+	for _, key := range []string{"old-key", "a", "b", "damaged", "c"} {
+		putKey(t, s, key)
+	}
 	s.Stop(t, syscall.SIGTERM)
 	out := harness.RestoreServer(t, s, harness.Programs["etcdutl"], backup, "--wal-dir="+t.TempDir()+"/wal", "--initial-cluster-token=other")
 	harness.HasParts(t, "restore", out, "exit status 0")
-	for _, command := range [][]string{{"get", s.Dir, "a"}, {"salvage", s.Dir, filepath.Join(t.TempDir(), "db")}} {
-		harness.HasParts(t, command[0], harness.Utl(harness.AsEtcdutl(t), ".", append(command, old)...), "the database does not know", "exit status 1")
+	tool, log := harness.AsEtcdutl(t), strings.TrimPrefix(old, "--wal-dir=")
+	harness.HasParts(t, "get", harness.Utl(tool, ".", "get", s.Dir, "old-key", old), "the database does not know", "exit status 1")
+	salvages := func(hasKey bool, flags ...string) {
+		t.Helper()
+		saved := filepath.Join(t.TempDir(), "db")
+		out := harness.Utl(tool, ".", append([]string{"salvage", s.Dir, saved}, flags...)...)
+		keys := harness.Utl(tool, ".", "get", saved, "old-key")
+		harness.HasParts(t, "get", keys, "exit status 0")
+		if strings.Contains(keys, "old-key") != hasKey || strings.Contains(out, "the database does not know") == hasKey {
+			t.Errorf("salvage %v: %s\n%s", flags, out, keys)
+		}
 	}
+	salvages(false, old)
+
+	// The table of members may be wrong, so the log in the data directory is always replayed.
+	harness.Fine(t, os.CopyFS(filepath.Join(s.Dir, "member", "wal"), os.DirFS(log)))
+	salvages(true)
+
+	segment := harness.OK[[]string](t)(filepath.Glob(log + "/*.wal"))[0]
+	content := harness.OK[[]byte](t)(os.ReadFile(segment))
+	harness.Fine(t, os.WriteFile(segment, bytes.Replace(content, []byte("damaged"), []byte("DAMAGED"), 1), 0o600))
+	salvages(false, old)
 }
 
 // TestLogThatEtcdCreatesAfterARestore: the restore lacked --wal-dir, so etcd has begun a new log, which is now the right one.
