@@ -69,17 +69,15 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             (log, format!("Left out: any writes after log entry {last}: {}\n", unreadable(why)))
         }
     };
-    // The table of members may be damaged, so it is no evidence against the log in the directory itself.
-    if wal_dir != files::wal_dir(dir)
-        && let Err(why) = check_owner(&Members::load(&root).unwrap_or_default(), &log)
+    // A damaged table of members is no evidence against the log. Nor is the table of etcd 3.4, which a restore does not
+    // update.
+    let members = Members::load(&root).unwrap_or_default();
+    if members.version().is_none_or(|version| (version.major, version.minor) >= (3, 5))
+        && let Err(why) = check_owner(&members, &log)
     {
         log.entries.clear();
-        lost_entries = format!(
-            "Left out: any writes after log entry {applied}: {}. If that log is the right one, copy it to {}, and \
-             leave out --wal-dir\n",
-            unreadable(why),
-            files::wal_dir(dir).display()
-        );
+        lost_entries =
+            format!("Left out: any writes after log entry {applied}: {}\n", unreadable(why));
     }
     let work = PathBuf::from(format!("{target}.part"));
     DirBuilder::new()

@@ -217,26 +217,22 @@ func TestOldLogOfARestoreWithAnotherToken(t *testing.T) {
 	harness.HasParts(t, "restore", out, "exit status 0")
 	tool, log := harness.AsEtcdutl(t), strings.TrimPrefix(old, "--wal-dir=")
 	harness.HasParts(t, "get", harness.Utl(tool, ".", "get", s.Dir, "old-key", old), "the database does not know", "exit status 1")
-	salvages := func(hasKey bool, flags ...string) {
+	leavesOut := func(flags ...string) {
 		t.Helper()
 		saved := filepath.Join(t.TempDir(), "db")
 		out := harness.Utl(tool, ".", append([]string{"salvage", s.Dir, saved}, flags...)...)
-		keys := harness.Utl(tool, ".", "get", saved, "old-key")
-		harness.HasParts(t, "get", keys, "exit status 0")
-		if strings.Contains(keys, "old-key") != hasKey || strings.Contains(out, "the database does not know") == hasKey {
-			t.Errorf("salvage %v: %s\n%s", flags, out, keys)
+		harness.HasParts(t, "salvage", out, "Left out", "the database does not know", "exit status 0")
+		if keys := harness.Utl(tool, ".", "get", saved, "old-key"); strings.Contains(keys, "old-key") {
+			t.Errorf("salvage %v has replayed the old log: %s", flags, keys)
 		}
 	}
-	salvages(false, old)
-
-	// The table of members may be wrong, so the log in the data directory is always replayed.
+	leavesOut(old)
 	harness.Fine(t, os.CopyFS(filepath.Join(s.Dir, "member", "wal"), os.DirFS(log)))
-	salvages(true)
-
+	leavesOut()
 	segment := harness.OK[[]string](t)(filepath.Glob(log + "/*.wal"))[0]
 	content := harness.OK[[]byte](t)(os.ReadFile(segment))
 	harness.Fine(t, os.WriteFile(segment, bytes.Replace(content, []byte("damaged"), []byte("DAMAGED"), 1), 0o600))
-	salvages(false, old)
+	leavesOut(old)
 }
 
 // TestLogThatEtcdCreatesAfterARestore: the restore lacked --wal-dir, so etcd has begun a new log, which is now the right one.
@@ -306,5 +302,19 @@ func TestRestartOfARestoreBeforeItsFirstCommit(t *testing.T) {
 			s.Start(t)
 			hasKey(t, s, "a")
 		})
+	}
+}
+
+// TestSalvageAfterARestoreByOldEtcd: etcdctl 3.4 leaves the old members in the database, so they refute no log.
+func TestSalvageAfterARestoreByOldEtcd(t *testing.T) {
+	t.Parallel()
+	s, tool := harness.StartServer(t, harness.OldEtcd(t, "3.4")), harness.AsEtcdutl(t)
+	putKey(t, s, "a")
+	backup := harness.SavedSnapshot(t, harness.NewClient(t, s))
+	s.Stop(t, syscall.SIGTERM)
+	harness.HasParts(t, "restore", harness.RestoreServer(t, s, harness.OldEtcdctl(t), backup, "--initial-cluster-token=other"), "exit status 0")
+	out := harness.Utl(tool, ".", "salvage", s.Dir, filepath.Join(t.TempDir(), "db"))
+	if strings.Contains(out, "Left out") || !strings.HasSuffix(out, "exit status 0") {
+		t.Errorf("salvage: %s", out)
 	}
 }
