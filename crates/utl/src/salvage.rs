@@ -9,6 +9,7 @@ use std::sync::Arc;
 use anyhow::{anyhow, ensure};
 use etch_api::pb::etcdserverpb::Metadata;
 use etch_api::pb::raftpb::{ConfChange, Entry, EntryType, HardState};
+use etch_api::pb::walpb;
 use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{self, Backend, Bolt, Snapshot};
 use etch_disk::fs::{Open, absent_as_none};
@@ -135,7 +136,7 @@ pub fn log_after(data_dir: &Path, wal_dir: &Path, applied: u64) -> anyhow::Resul
 
 /// Fails if `log` belongs to a member that neither the database nor the entries after it know.
 pub fn check_owner(members: &Members, log: &wal::Recovered) -> anyhow::Result<()> {
-    // A log can be damaged before its metadata.
+    // A damaged log may not name its owner.
     let Some(owner) = Metadata::decode(log.metadata.clone())?.node_id else { return Ok(()) };
     // The addition of a new member may be only in the log.
     let names_owner = |entry: &Entry| {
@@ -159,13 +160,15 @@ pub fn check_owner(members: &Members, log: &wal::Recovered) -> anyhow::Result<()
 /// Reads the committed entries after the index `applied` from a damaged WAL, up to the first damage.
 /// Uncommitted entries are left out, because the unreadable part may have replaced them.
 fn log_before_damage(wal_dir: &Path, applied: u64) -> wal::Recovered {
-    let mut metadata = None;
+    let (mut metadata, mut snapshot) = (None, None);
     let mut entries: Vec<Entry> = Vec::new();
     let mut commit = 0;
     // Reading stops with an error at the damaged record. Ignore that error, because the caller reports the damage.
     let _ = wal::records(files::disk().as_ref(), wal_dir, applied, |_, kind, data| {
         if kind == RecordKind::Metadata {
             metadata.get_or_insert_with(|| data.to_vec());
+        } else if kind == RecordKind::Snapshot {
+            snapshot = walpb::Snapshot::decode(data).ok();
         } else if kind == RecordKind::State {
             commit = HardState::decode(data).map_or(commit, |state| state.commit());
         } else if kind == RecordKind::Entry
@@ -179,7 +182,9 @@ fn log_before_damage(wal_dir: &Path, applied: u64) -> wal::Recovered {
     });
     entries.retain(|entry| entry.index() <= commit);
     wal::Recovered {
-        metadata: metadata.unwrap_or_default().into(),
+        // Without a snapshot record, an unknown owner may be a replica, so the owner is left out.
+        metadata: metadata.filter(|_| snapshot.is_some()).unwrap_or_default().into(),
+        conf_state: snapshot.and_then(|record| record.conf_state),
         entries,
         ..wal::Recovered::default()
     }

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -106,6 +107,9 @@ func TestKilledReplicaKeepsTheWritesOfItsLog(t *testing.T) {
 			r.Stop(t, syscall.SIGKILL)
 			if row.harm != nil {
 				row.harm(t, member, wal)
+			}
+			if out := harness.Utl(harness.AsEtcdutl(t), ".", "salvage", r.Files().Dir, filepath.Join(t.TempDir(), "db")); strings.Contains(out, "does not know") {
+				t.Errorf("salvage takes the replica's log for another member's: %s", out)
 			}
 			r.SetFlag("replica-of", harness.FreeURL(t))
 			r.Launch(t)
