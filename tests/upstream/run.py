@@ -9,7 +9,8 @@ network namespace. The suites common and e2e build etcd 3.6, unless ETCD_3_6_BIN
 
 Run robustness on an idle machine: if hundreds of requests time out, its checker may not finish. A run is repeated
 once if its only error is too little load. The wrapper offers 11 failpoints, and a run need not draw them all. A
-partition does not always cause the intended snapshot, because etch keeps more log entries.
+partition does not always cause the intended snapshot, because etch keeps more log entries. So the wrapper kills the
+member after 20 s in any case, which fails the run if a busy machine has not made the member fall behind by then.
 
 The suites are changed in two places. The network proxy of robustness gets a larger queue, because it otherwise blocks
 after 16 failed connections. In Kubernetes' tests, the file that embeds etcd is replaced, so that the tests start etch.

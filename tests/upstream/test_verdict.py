@@ -59,6 +59,13 @@ class Verdicts(unittest.TestCase):
         ]:
             self.assertEqual(read_result(suite, 'TestA', 0, output + PASS), result, output)
 
+    def test_a_failure_counts_only_if_kubernetes_has_started_a_server(self) -> None:
+        for status, output, result in [
+            (1, FAIL, 'no-server'), (2, FAIL + 'panic: nil', 'no-server'), (2, 'panic: timeout', 'aborted'),
+            (1, SERVER_STARTED + FAIL, 'fail'), (127, '', 'broken'),
+        ]:
+            self.assertEqual(read_result('kubernetes', 'TestA', status, output), result, output)
+
     def test_a_test_that_is_not_listed_must_pass(self) -> None:
         self.assertEqual(accepted(), {'pass'})
 

@@ -23,7 +23,7 @@ class Result(StrEnum):
     ABORTED = 'aborted'
     # A server has panicked, or the test has not reported a result.
     BROKEN = 'broken'
-    # A test of Kubernetes has passed without starting a server, and so says nothing about the server.
+    # A test of Kubernetes has ended without starting a server, so its result says nothing about the server.
     NO_SERVER = 'no-server'
 
 
@@ -63,6 +63,8 @@ def read_result(suite: str, name: str, status: int, output: str) -> Result:
     subtests = {result for test, result in results.items() if test.startswith(f'{name}/')}
     if SERVER_PANICKED in output:
         return Result.BROKEN
+    if suite == 'kubernetes' and name in results and SERVER_STARTED not in output:
+        return Result.NO_SERVER
     if status == 2 and 'panic: ' in output:
         return Result.ABORTED
     if name not in results or status not in (0, 1):
@@ -75,8 +77,6 @@ def read_result(suite: str, name: str, status: int, output: str) -> Result:
         return Result.SKIP
     if suite == 'robustness' and not all(line in output for line in VALIDATIONS):
         return Result.FAIL
-    if suite == 'kubernetes' and SERVER_STARTED not in output:
-        return Result.NO_SERVER
     return Result.PASS
 
 
