@@ -77,7 +77,7 @@ unpack 0741c1f4
 archive verify --all >/dev/null
 check_keys latest 1800000000047 1c4a5d3f7b9575ce207979626d0c167c9aa0cc47a9783252ef751af1ad49699f
 
-for commit in 87f43eee 366f263a 7653423e 370915f1 b32aff51; do
+for commit in 87f43eee 366f263a 7653423e 370915f1 b32aff51 696588d6; do
   unpack $commit
   archive verify --all >/dev/null
   check_keys latest 44 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656

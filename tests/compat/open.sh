@@ -44,6 +44,8 @@ check 370915f1 44 1085577037 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec767
   --force-new-cluster
 check b32aff51 44 3309641628 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656 30 value-23 \
   --force-new-cluster
+check 696588d6 44 3846480153 533fdc11f398c4b71d0071361cf58cb7f9a8652d7884edec7672c239b3e89656 30 value-23 \
+  --force-new-cluster
 check checksums-1 127 843841549 8928ea938a126fcbebc099f587dded1a9afdfa9478c810df93b9b3f723f3b047 122 value-3
 
 # A program that no longer knew these checksums would open the sample too, as pages without any.
