@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::bail;
 use etch_os::logging::Level;
 
-use crate::Config;
 use crate::note::Note;
 use crate::table::Kind::{Switch, Text, Time};
-use crate::table::{Flag, own};
-use crate::unapplied::report_unused;
+use crate::table::{Flag, Kind, own};
+use crate::unapplied::IfUnapplied::Depends;
+use crate::{Config, unread};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -70,53 +70,57 @@ impl Archive {
     }
 }
 
+const fn of_archive(name: &'static str, kind: Kind, help: &'static str) -> Flag {
+    own(name, kind, help).if_unapplied(Depends(unread::decide))
+}
+
 pub(super) static ARCHIVE: &[Flag] = &[
-    own(
+    of_archive(
         "archive-url",
         Text(|c| &mut c.archive.store.url),
         "Keep a continuous backup, the archive, at s3://BUCKET/PREFIX or file:///DIRECTORY. For S3, set the endpoint, the region and the credentials in the usual AWS_* variables.",
     ),
-    own(
+    of_archive(
         "archive-key-file",
         Text(|c| &mut c.archive.store.key_file),
         "A file from age-keygen with the encryption keys of the archive. The first key encrypts, and all keys can decrypt. Keep a copy of the file outside the cluster.",
     ),
-    own(
+    of_archive(
         "archive-unencrypted",
         Switch(|c| &mut c.archive.store.is_unencrypted),
         "Do not encrypt the archive. You then need no --archive-key-file.",
     ),
-    own(
+    of_archive(
         "archive-interval",
         Time(|c| &mut c.archive.interval),
         "Upload new writes this often. If all members are lost, you lose about this much time of writes.",
     ),
-    own(
+    of_archive(
         "archive-base-interval",
         Time(|c| &mut c.archive.base_interval),
         "Upload a full snapshot this often. A member uploads a snapshot earlier if the writes since the previous snapshot are larger than both the database and 64 MiB.",
     ),
-    own(
+    of_archive(
         "archive-retention",
         Time(|c| &mut c.archive.retention),
         "How far back you can restore, such as 90d. 0 keeps everything forever.",
     ),
-    own(
+    of_archive(
         "archive-verify-interval",
         Time(|c| &mut c.archive.verify_interval),
         "Test this often that the archive can be restored. 0 turns the test off, so that you can run `etch archive verify` on another machine instead.",
     ),
-    own(
+    of_archive(
         "archive-instance-credentials",
         Switch(|c| &mut c.archive.store.allows_instance_credentials),
         "If the AWS_* variables contain no credentials, get those of the machine or container from the cloud's metadata service.",
     ),
-    own(
+    of_archive(
         "archive-single-writer",
         Switch(|c| &mut c.archive.store.is_single_writer),
         "Allow a store that does not support conditional puts. Only one member may then have the archive settings.",
     ),
-    own(
+    of_archive(
         "archive-read-only",
         Switch(|c| &mut c.archive.store.is_read_only),
         "Never change the archive, and use it only for `etchctl cluster init --from-archive`. Give this flag when you practise a restore. The cluster then has no backup.",
@@ -128,23 +132,18 @@ impl Config {
     /// environment or the configuration file, because the operator would otherwise rely on a backup
     /// that does not exist.
     pub(super) fn check_archive(
-        &self,
+        &mut self,
         env: &[(String, String)],
         notes: &mut Vec<Note>,
     ) -> anyhow::Result<()> {
-        let archive = &self.archive;
-        if !archive.has_url() {
-            let names = self
-                .given
-                .iter()
-                .filter(|name| name.starts_with("archive-") && *name != "archive-url");
-            let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
+        if !self.archive.has_url() {
             let is_turned_off = self.given.contains("archive-url")
                 || env.iter().any(|(name, _)| name == "ETCD_ARCHIVE_URL");
-            // Templates often have these settings without a URL, so they do not prevent a new cluster.
-            report_unused(&unused, "--archive-url", !is_turned_off, notes);
+            let is_unused = |name: &str| name.starts_with("archive-") && name != "archive-url";
+            self.report_unused(is_unused, "--archive-url", !is_turned_off, notes);
             return Ok(());
         }
+        let archive = &self.archive;
         if archive.store.is_read_only {
             let message = "this member makes no backup: --archive-read-only is given";
             notes.push(Note::new(Level::Warn, message, Vec::new()));

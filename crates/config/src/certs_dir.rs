@@ -94,6 +94,9 @@ impl Config {
             let entries: Vec<_> = peers.iter().map(|url| format!("{}={url}", self.name)).collect();
             self.initial_cluster = entries.join(",");
         }
+        if self.is_elsewhere {
+            return Ok(());
+        }
 
         let dir = Path::new(&self.certs_dir);
         let invalid = |why| anyhow!("--certs-dir: {why}");

@@ -1,25 +1,203 @@
-//! `--check-config`: reports the warnings and errors that the server would give at startup, without
-//! starting a server or creating a file. A setting that the server would not read is an error.
+//! Judges settings without starting a server or creating a file: for `--check-config`, and as values
+//! for `etchutl doctor`. A setting that the server would not read is an error.
 
 use std::fmt::Write as _;
 
 use etch_os::logging::Level;
 use etch_tls::{Acceptor, Event};
 
-use crate::env_file::EnvFile;
 use crate::former::{FORMER, REMOVED};
 use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
 use crate::parse::{ACTIONS, variable};
-use crate::{Config, Tls, Url, extension, limits, table, tls, urls};
+use crate::start::Sources;
+use crate::{Config, Tls, Url, limits, table, tls, urls};
 
-/// Names the settings that the check has read. `command_line` holds only the values from the command
-/// line, and the path of the configuration file.
-pub(super) fn sources(
-    command_line: &Config,
-    env_file: &EnvFile,
-    env: &[(String, String)],
-) -> String {
+/// What follows from a finding, from the mildest to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Consequence {
+    /// The settings may be right. `--check-config` passes.
+    Hint,
+    /// A file cannot be read on this machine, and may exist only where the server runs.
+    Unchecked,
+    /// The server starts without the setting. `--check-config` fails, as for the worse consequences.
+    Ignored,
+    /// The server starts without the setting, but creates no new cluster.
+    NoCluster,
+    /// The server does not start.
+    Refusal,
+}
+
+/// A problem in the settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// What the server does about the problem.
+    pub consequence: Consequence,
+    /// The flag, if the finding is about a setting that is not applied. Otherwise it is empty.
+    pub flag: &'static str,
+    /// The text for the operator.
+    pub message: String,
+}
+
+impl Finding {
+    pub(super) fn new(consequence: Consequence, message: String) -> Self {
+        Self { consequence, flag: "", message }
+    }
+}
+
+/// The findings about a configuration.
+pub(super) struct Report {
+    pub findings: Vec<Finding>,
+    is_valid: bool,
+    /// The lines of the `--check-config` report that describe the valid settings and files.
+    summary: String,
+}
+
+impl Report {
+    /// Collects the findings, and reads no file but the limits file. `validated` is the result of
+    /// reading and validating `config`.
+    pub fn new(
+        config: &Config,
+        sources: &Sources,
+        validated: &anyhow::Result<()>,
+        notes: &[Note],
+    ) -> Self {
+        let findings = sources.env_file.findings.clone();
+        let mut report = Self { findings, is_valid: validated.is_ok(), summary: String::new() };
+        for note in
+            notes.iter().filter(|it| it.level == Level::Warn && it.kind != NoteKind::Refusal)
+        {
+            let line = note.fields.iter().fold(note.message.clone(), |line, (key, value)| {
+                let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                format!("{line}; {key}: {value}")
+            });
+            report.add(
+                if is_unread_key(note) { Consequence::Ignored } else { Consequence::Hint },
+                line,
+            );
+        }
+        report.findings.extend(config.unapplied.iter().map(|setting| Finding {
+            flag: setting.flag,
+            ..Finding::new(setting.consequence, setting.why.clone())
+        }));
+        match validated {
+            Ok(()) => report.check_ports(config),
+            Err(error) => report.add(Consequence::Refusal, error.to_string()),
+        }
+        if !config.limits_file.is_empty() {
+            report.check_limits(config);
+        }
+        report
+    }
+
+    /// Adds a finding, unless it repeats a refusal.
+    fn add(&mut self, consequence: Consequence, message: String) {
+        let mut refusals = self.findings.iter().filter(|it| it.consequence == Consequence::Refusal);
+        if !refusals.any(|refusal| refusal.message.ends_with(&message)) {
+            self.findings.push(Finding::new(consequence, message));
+        }
+    }
+
+    /// Also loads the TLS files, and returns the output of `--check-config`.
+    pub fn finish(mut self, config: &Config, sources: &Sources) -> Loaded {
+        if self.is_valid {
+            if config.client_side_urls().any(Url::is_tls) {
+                self.check_tls("client", &config.client_tls, config);
+            }
+            self.check_tls("peer", &config.peer_tls, config);
+        }
+        let (errors, warnings): (Vec<_>, Vec<_>) =
+            self.findings.iter().partition(|finding| finding.consequence > Consequence::Hint);
+        let mut text = String::new();
+        for (kind, findings) in [("warning", &warnings), ("error", &errors)] {
+            text.extend(findings.iter().map(|finding| format!("{kind}: {}\n", finding.message)));
+        }
+        let _ = writeln!(text, "checked: {}", names(sources));
+        text += "not checked: the data directory, the ports and the other members\n";
+        if !errors.is_empty() {
+            return Loaded::Complain(text, 1);
+        }
+        if config.mode().joins_by_itself() {
+            let peer = urls::join(&config.initial_advertise_peer_urls);
+            let client = urls::join(&config.advertise_client_urls);
+            let _ =
+                writeln!(text, "this member is {}: peers {peer}, clients {client}", config.name);
+        }
+        Loaded::Print(format!("{text}{}the configuration is valid\n", self.summary))
+    }
+
+    fn check_ports(&mut self, config: &Config) {
+        let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+        self.check_port(
+            "client",
+            &config.client_tls,
+            &urls,
+            config.client_side_urls().any(Url::is_tls),
+        );
+        let is_replica = !config.replica_of.is_empty();
+        self.check_port("peer", &config.peer_tls, &config.listen_peer_urls, is_replica);
+    }
+
+    /// Checks that a port's URLs fit its TLS settings. With `has_other_use`, other connections use
+    /// these settings, so that a port without TLS may be intended.
+    fn check_port(&mut self, side: &str, tls: &Tls, urls: &[Url], has_other_use: bool) {
+        let mut add =
+            |consequence, what: &str| self.add(consequence, format!("{side} TLS: {what}"));
+        let options = &tls.options;
+        let has_names = !options.allowed_cns.is_empty() || !options.allowed_hostnames.is_empty();
+        let has_tls = urls.iter().any(Url::is_tls);
+        if has_tls && options.is_empty() && !tls.auto {
+            add(Consequence::Refusal, "a URL has https, but there is no certificate");
+        }
+        if has_names && !options.demands_certificates() {
+            add(Consequence::Ignored, "the allowed names have no effect without a trusted CA file");
+        }
+        let plain = if has_tls || has_other_use { Consequence::Hint } else { Consequence::Ignored };
+        for url in urls.iter().filter(|url| !url.is_tls() && options.demands_certificates()) {
+            add(plain, &format!("no certificate is checked on {url}, which has no TLS"));
+        }
+    }
+
+    fn check_limits(&mut self, config: &Config) {
+        let path = &config.limits_file;
+        match limits::read(path).map(|bytes| limits::parse(path, &bytes)) {
+            Ok(Ok(limits)) => {
+                let count = limits.rules.len();
+                let plural = if count == 1 { "" } else { "s" };
+                let _ = writeln!(self.summary, "{path}: {count} limit{plural}");
+                for warning in limits.warnings {
+                    self.add(Consequence::Hint, warning);
+                }
+            }
+            Err(error) if config.is_elsewhere => {
+                self.add(
+                    Consequence::Unchecked,
+                    format!("the limits file was not checked: {error}"),
+                );
+            }
+            Err(error) | Ok(Err(error)) => self.add(Consequence::Ignored, error.to_string()),
+        }
+    }
+
+    fn check_tls(&mut self, side: &str, flags: &Tls, config: &Config) {
+        let (events, received) = std::sync::mpsc::channel();
+        let loaded = tls::options(flags, config).and_then(|options| match options.is_empty() {
+            true => Ok(()),
+            false => Acceptor::new(options, Box::new(move |e| drop(events.send(e)))).map(drop),
+        });
+        if let Err(why) = loaded {
+            self.add(Consequence::Refusal, format!("{side} TLS: {why}"));
+        }
+        for event in received.try_iter() {
+            if let Event::Warning(what) = event {
+                self.add(Consequence::Hint, format!("{side} TLS: {what}"));
+            }
+        }
+    }
+}
+
+/// Names the settings that the check has read.
+fn names(Sources { command_line, env, env_file, .. }: &Sources) -> String {
     let mut names = Vec::new();
     if !env_file.path.is_empty() {
         names.push(format!("the environment file {}", env_file.path));
@@ -44,166 +222,12 @@ pub(super) fn sources(
     names.join(", ")
 }
 
-/// Notes each flag and each assignment of the environment file that has another value in `config`,
-/// which comes from a configuration file. `unapplied` reports etch's own settings.
-pub(super) fn note_hidden(
-    config: &Config,
-    command_line: &Config,
-    env_file: &EnvFile,
-    notes: &mut Vec<Note>,
-) {
-    let flags = table::all().filter(|flag| flag.is_in_etcd && flag.has_effect);
-    for flag in flags.filter(|flag| flag.name != "config-file").chain(FORMER) {
-        let is_given = command_line.given.contains(flag.name);
-        let given =
-            is_given.then(|| (format!("--{}", flag.name), flag.show(&mut command_line.clone())));
-        for (place, value) in given.into_iter().chain(env_file.get(&variable(flag.name))) {
-            let mut changed = config.clone();
-            let is_same = flag.kind.set(&mut changed, &value).is_ok() && changed == *config;
-            if !value.is_empty() && !is_same {
-                let why = format!(
-                    "{place} has no effect beside a configuration file: move the setting into {}",
-                    config.config_file
-                );
-                notes.push(extension::ignored(&place, &why));
-            }
-        }
-    }
-}
-
-/// The report on a configuration. `validated` is the result of reading and validating it.
-pub(super) fn report(
-    config: &Config,
-    sources: &str,
-    env_file: EnvFile,
-    validated: anyhow::Result<()>,
-    notes: &[Note],
-) -> Loaded {
-    let EnvFile { warnings, errors, .. } = env_file;
-    let mut report = Report { warnings, errors, summary: String::new() };
-    for note in notes.iter().filter(|note| note.level == Level::Warn) {
-        let fields = note.fields.iter().map(|(key, value)| {
-            (*key, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
-        });
-        if note.kind == NoteKind::Ignored {
-            // The server would start but ignore this setting, so the check reports an error.
-            report.errors.extend(fields.filter(|(key, _)| *key == "error").map(|(_, why)| why));
-        } else if note.kind != NoteKind::Refusal {
-            let add = |line, (key, value)| format!("{line}; {key}: {value}");
-            let lines = if is_unread_key(note) { &mut report.errors } else { &mut report.warnings };
-            lines.push(fields.fold(note.message.clone(), add));
-        }
-    }
-    match validated.map_err(|error| error.to_string()) {
-        Ok(()) => report.check_files(config),
-        Err(error) if report.errors.contains(&error) => {}
-        Err(error) => report.errors.push(error),
-    }
-    let Report { warnings, errors, summary } = report;
-    let mut text = String::new();
-    for (kind, lines) in [("warning", &warnings), ("error", &errors)] {
-        text.extend(lines.iter().map(|line| format!("{kind}: {line}\n")));
-    }
-    let _ = writeln!(text, "checked: {sources}");
-    text += "not checked: the data directory, the ports and the other members\n";
-    match errors.is_empty() {
-        true => Loaded::Print(format!("{text}{summary}the configuration is valid\n")),
-        false => Loaded::Complain(text, 1),
-    }
-}
-
 /// Whether the note is about an unknown or misplaced key. A flag that has no effect in any place
 /// does not count.
 fn is_unread_key(note: &Note) -> bool {
     matches!(note.kind, NoteKind::UnknownKey | NoteKind::MisplacedKey)
         && !REMOVED.contains(&note.text("key"))
         && table::find(note.text("key")).is_none_or(|flag| flag.has_effect)
-}
-
-struct Report {
-    warnings: Vec<String>,
-    errors: Vec<String>,
-    /// The lines of the `--check-config` report that describe the valid settings and files.
-    summary: String,
-}
-
-impl Report {
-    fn check_files(&mut self, config: &Config) {
-        if config.mode().joins_by_itself() {
-            let peer = urls::join(&config.initial_advertise_peer_urls);
-            let client = urls::join(&config.advertise_client_urls);
-            let name = &config.name;
-            let _ = writeln!(self.summary, "this member is {name}: peers {peer}, clients {client}");
-        }
-        if !config.limits_file.is_empty() {
-            self.check_limits(&config.limits_file);
-        }
-        if config.client_side_urls().any(Url::is_tls) {
-            self.check_tls("client", &config.client_tls, config);
-        }
-        self.check_tls("peer", &config.peer_tls, config);
-        let client_urls =
-            [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-        self.check_port(
-            "client",
-            &config.client_tls,
-            &client_urls,
-            config.client_side_urls().any(Url::is_tls),
-        );
-        self.check_port(
-            "peer",
-            &config.peer_tls,
-            &config.listen_peer_urls,
-            !config.replica_of.is_empty(),
-        );
-    }
-
-    /// Checks that a port's URLs fit its TLS settings. With `has_other_use`, other connections use
-    /// these settings, so that a port without TLS may be intended.
-    fn check_port(&mut self, side: &str, tls: &Tls, urls: &[Url], has_other_use: bool) {
-        let options = &tls.options;
-        let has_names = !options.allowed_cns.is_empty() || !options.allowed_hostnames.is_empty();
-        let has_tls = urls.iter().any(Url::is_tls);
-        if has_tls && options.is_empty() && !tls.auto {
-            self.errors.push(format!("{side} TLS: a URL has https, but there is no certificate"));
-        }
-        if has_names && !options.demands_certificates() {
-            self.errors.push(format!(
-                "{side} TLS: the allowed names have no effect without a trusted CA file"
-            ));
-        }
-        for url in urls.iter().filter(|url| !url.is_tls() && options.demands_certificates()) {
-            let lines =
-                if has_tls || has_other_use { &mut self.warnings } else { &mut self.errors };
-            lines.push(format!("{side} TLS: no certificate is checked on {url}, which has no TLS"));
-        }
-    }
-
-    fn check_limits(&mut self, path: &str) {
-        match limits::load(path) {
-            Ok(limits) => {
-                let count = limits.rules.len();
-                let plural = if count == 1 { "" } else { "s" };
-                let _ = writeln!(self.summary, "{path}: {count} limit{plural}");
-                self.warnings.extend(limits.warnings);
-            }
-            Err(error) => self.errors.push(error.to_string()),
-        }
-    }
-
-    fn check_tls(&mut self, side: &str, flags: &Tls, config: &Config) {
-        let (events, received) = std::sync::mpsc::channel();
-        let loaded = tls::options(flags, config).and_then(|options| match options.is_empty() {
-            true => Ok(()),
-            false => Acceptor::new(options, Box::new(move |e| drop(events.send(e)))).map(drop),
-        });
-        self.errors.extend(loaded.err().map(|why| format!("{side} TLS: {why}")));
-        for event in received.try_iter() {
-            if let Event::Warning(what) = event {
-                self.warnings.push(format!("{side} TLS: {what}"));
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -242,7 +266,7 @@ mod tests {
             let Loaded::Complain(text, 1) = loaded else { panic!("{file}: {loaded:?}") };
             assert!(text.lines().any(|l| l.starts_with("error: ") && l.contains(error)), "{text}");
             let loaded = run_with_file(&[], file).0;
-            assert!(matches!(loaded, Loaded::Serve(config, _) if config.unapplied.is_empty()));
+            assert!(matches!(loaded, Loaded::Serve(c, _) if c.check_may_create_cluster().is_ok()));
         }
     }
 

@@ -5,26 +5,18 @@
 //! warning. On the command line, where etcd refuses these flags, an invalid value is an error.
 //! `unapplied` has the further consequences for etch's own settings.
 
-use etch_os::logging::Level;
-use serde_json::json;
-
 use crate::Config;
-use crate::note::{Note, NoteKind};
-
-/// Returns the warning for the ignored setting `name`. `--check-config` reports it as an error.
-pub(super) fn ignored(name: &str, why: &str) -> Note {
-    let fields = vec![("setting", json!(name)), ("error", json!(why))];
-    Note { kind: NoteKind::Ignored, ..Note::new(Level::Warn, "ignored an invalid setting", fields) }
-}
+use crate::table::Flag;
+use crate::unapplied::Cause;
 
 /// Applies `set` to `config` and returns `true`. If `set` fails or makes the configuration invalid,
-/// adds a warning and leaves `config` unchanged. `name` is the environment variable or file key.
+/// only records that `flag` is not applied. `name` is the environment variable or file key.
 ///
 /// Call this after reading etcd's own settings, because the value is validated together with them.
 pub(super) fn try_set(
     config: &mut Config,
+    flag: &Flag,
     name: &str,
-    notes: &mut Vec<Note>,
     set: impl FnOnce(&mut Config) -> anyhow::Result<()>,
 ) -> bool {
     let mut changed = config.clone();
@@ -36,7 +28,7 @@ pub(super) fn try_set(
         *config = changed;
         return true;
     };
-    notes.push(ignored(name, &error.to_string()));
+    config.ignore(flag.name, name, Cause::Invalid, error.to_string());
     false
 }
 
@@ -74,8 +66,7 @@ mod tests {
                 let Loaded::Serve(config, _) = loaded else { panic!("{name}: {loaded:?}") };
                 let rest = Config { config_file: String::new(), unapplied: Vec::new(), ..*config };
                 assert_eq!(rest, Config::default());
-                let ignored = notes.iter().find(|note| note.kind == NoteKind::Ignored);
-                assert_eq!(ignored.map(|note| &note.fields[0].1), Some(&json!(name)));
+                assert!(notes.iter().any(|note| note.text("setting") == name), "{notes:?}");
             }
             let loaded = run(&[&format!("--{flag}={value}")], &[]).0;
             assert!(!matches!(loaded, Loaded::Serve(..)), "--{flag}");

@@ -1,19 +1,17 @@
 //! Reads the configuration file, in YAML or JSON, with the same keys as etcd. Error messages name
 //! the file, the line and the key.
 
-use std::fs;
-
 use crate::yaml::{self, Invalid, Node, Value, scalar};
 use anyhow::anyhow;
-use etch_gotext::os_error_text;
 use etch_os::logging::Level;
 use serde_json::json;
 
 use crate::groups::{GROUPS, Group, Target, restricts_nothing};
 use crate::note::{Note, NoteKind};
-use crate::parse::letters;
+use crate::parse::{letters, meant_by, plain_name};
 use crate::table::{self, A_SIZE, Flag, Kind};
 use crate::tls::demand;
+use crate::unapplied::Cause;
 use crate::{Config, extension, redact, urls};
 
 /// Flags that have no top-level key in the file.
@@ -38,17 +36,6 @@ pub(super) enum FileError {
     Url(String),
 }
 
-/// Reads the file at `path` into `config`.
-pub(super) fn read(
-    config: &mut Config,
-    path: &str,
-    notes: &mut Vec<Note>,
-) -> Result<(), FileError> {
-    let bytes = fs::read(path)
-        .map_err(|error| FileError::Invalid(format!("open {path}: {}", os_error_text(&error))))?;
-    apply(config, path, &bytes, notes)
-}
-
 /// Reads the bytes of a file into `config`.
 pub(super) fn apply(
     config: &mut Config,
@@ -59,7 +46,6 @@ pub(super) fn apply(
     let locate = |Invalid { line, why }| FileError::Invalid(format!("{path}:{line}: {why}"));
     let text = yaml::decode(bytes).map_err(locate)?;
     let root = yaml::parse(&text).map_err(locate)?;
-    note_later_documents(path, &text, config.check_config, notes);
     if matches!(root.value, Value::Null) {
         const EMPTY: &str = "the configuration file is empty: all settings have their defaults";
         notes.push(Note::new(Level::Warn, EMPTY, vec![("file", json!(path))]));
@@ -67,6 +53,7 @@ pub(super) fn apply(
     let default_cluster = config.initial_cluster.clone();
     let mut reader = Reader { config, path, notes };
     reader.keys(None, &root)?;
+    reader.later_documents(&text);
     // In the configuration file, unlike on the command line, 0 means the default of one year.
     config.self_signed_cert_validity = config.self_signed_cert_validity.max(1);
     let discovers = !config.discovery.srv.is_empty() || !config.discovery.endpoints.is_empty();
@@ -74,45 +61,6 @@ pub(super) fn apply(
         config.initial_cluster.clear();
     }
     Ok(())
-}
-
-/// Reports the keys after the first YAML document. etcd ignores that text, even if it is invalid, so
-/// a start reports only etch's own settings and demands for certificates.
-fn note_later_documents(path: &str, text: &str, is_check: bool, notes: &mut Vec<Note>) {
-    for document in yaml::documents(text).map_while(Result::ok).skip(1) {
-        let Value::Keys(entries) = &document.value else { continue };
-        for (key, value) in entries {
-            let name = key.text.to_lowercase();
-            note_unread_demand(path, &name, key.line, value, notes);
-            if is_check || table::find(&name).is_some_and(|flag| !flag.is_in_etcd) {
-                let why =
-                    format!("{path}:{}: {name}: only the first YAML document is read", key.line);
-                notes.push(extension::ignored(&name, &why));
-            }
-        }
-    }
-}
-
-/// Records an ignored key that demands certificates, also if the key or its section is misspelt.
-fn note_unread_demand(file: &str, path: &str, line: usize, node: &Node, notes: &mut Vec<Note>) {
-    let name = demand::plain_name(path);
-    // Other unknown sections may only define YAML anchors.
-    let Some(side) = ["client", "peer"].into_iter().find(|side| name.starts_with(side)) else {
-        return;
-    };
-    match &node.value {
-        Value::Keys(entries) => entries.iter().for_each(|(key, value)| {
-            note_unread_demand(file, &format!("{path}.{}", key.text), key.line, value, notes);
-        }),
-        Value::Scalar(text)
-            if scalar::boolean(text) == Some(true)
-                && name.ends_with(&letters(demand::OF_CLIENTS)) =>
-        {
-            let flag = if side == "peer" { demand::OF_PEERS } else { demand::OF_CLIENTS };
-            demand::note_unread(flag, &format!("{file}:{line}: {}", redact::key(path)), notes);
-        }
-        _ => {}
-    }
 }
 
 /// Returns `true` if the flag is set by a top-level key of the file, and not by a key in a nested
@@ -165,7 +113,7 @@ impl Reader<'_> {
             };
             if let Some((line, ignored)) = &key.duplicate {
                 if group.is_none() && matches!(ignored.value, Value::Keys(_)) {
-                    note_unread_demand(self.path, &path, *line, ignored, self.notes);
+                    self.unread(&path, *line, ignored, false);
                 }
                 let why = format!("this key is also in line {line}, which is ignored");
                 self.note(NoteKind::MisplacedKey, key.line, &path, &why);
@@ -201,11 +149,54 @@ impl Reader<'_> {
                         group.is_strict && !restricts_nothing(&name, &value.value, entries)
                     });
                     self.unknown(strict, key.line, &redact::key(&path))?;
-                    note_unread_demand(self.path, &path, key.line, value, self.notes);
+                    self.unread(&path, key.line, value, false);
                 }
             }
         }
         Ok(())
+    }
+
+    /// Records the keys after the first YAML document. etcd ignores that text, even if it is invalid.
+    fn later_documents(&mut self, text: &str) {
+        for document in yaml::documents(text).map_while(Result::ok).skip(1) {
+            let Value::Keys(entries) = &document.value else { continue };
+            for (key, value) in entries {
+                self.unread(&key.text.to_lowercase(), key.line, value, true);
+            }
+        }
+    }
+
+    /// Records a key that is not read, if it stands for a flag or `is_later` than the first document.
+    fn unread(&mut self, path: &str, line: usize, node: &Node, is_later: bool) {
+        let name = plain_name(path);
+        // A demand for certificates also counts in a misspelt section. Other unknown sections may
+        // only define YAML anchors.
+        let sides = [("client", demand::OF_CLIENTS), ("peer", demand::OF_PEERS)];
+        let side = sides.into_iter().find(|(side, _)| name.starts_with(side));
+        if let (Some(_), Value::Keys(entries)) = (side, &node.value) {
+            for (key, value) in entries {
+                self.unread(&format!("{path}.{}", key.text), key.line, value, false);
+            }
+        }
+        let demand = side.filter(|_| name.ends_with(&letters(demand::OF_CLIENTS)));
+        let flag = demand.map_or_else(|| meant_by(path), |(_, flag)| table::find(flag));
+        // A later document may be meant for another program, which spells its keys in another way.
+        let flag = flag.filter(|flag| !is_later || flag.is_in_etcd || flag.name == path);
+        let (cause, why) = match flag {
+            _ if is_later => (Cause::Invalid, ": only the first YAML document is read".to_owned()),
+            Some(_) if demand.is_some() => (Cause::Misspelt, " is not read in this place".into()),
+            Some(Flag { name, .. }) if *name != path => {
+                (Cause::Misspelt, format!(" is unknown (the setting is named {name})"))
+            }
+            _ => return,
+        };
+        let key = redact::key(path);
+        let why = format!("{}:{line}: {key}{why}", self.path);
+        let setting = self.config.ignore(flag.map_or("", |flag| flag.name), &key, cause, why);
+        if let Value::Scalar(text) = &node.value {
+            let switch = scalar::boolean(text).filter(|_| demand.is_some());
+            setting.value = switch.map_or_else(|| text.clone(), |is_on| is_on.to_string());
+        }
     }
 
     fn set_flag(&mut self, key: &str, flag: &Flag, node: &Node) -> Result<(), FileError> {
@@ -219,7 +210,7 @@ impl Reader<'_> {
         if flag.is_in_etcd {
             return change(self.config);
         }
-        extension::try_set(self.config, key, self.notes, |config| {
+        extension::try_set(self.config, flag, key, |config| {
             change(config).map_err(|(FileError::Invalid(why) | FileError::Url(why))| anyhow!(why))
         });
         Ok(())

@@ -5,6 +5,8 @@ use crate::auto_join::flags::AUTO_JOIN;
 use crate::integrity::INTEGRITY;
 use crate::table::Kind::*;
 use crate::table::{Flag, flag, no_effect, own};
+use crate::tls::demand;
+use crate::unapplied::IfUnapplied::{Depends, Refuse};
 
 /// The flags in the groups of the help text.
 pub(super) static GROUPS: &[(&str, &[Flag])] = &[
@@ -325,7 +327,8 @@ static SECURITY: &[Flag] = &[
         "certs-dir",
         Text(|c| &mut c.certs_dir),
         "A directory from `etch certs`, with ca.crt, member.crt and member.key. The client and peer ports then use TLS and require a certificate. The peer ports accept only the certificates of members.",
-    ),
+    )
+    .if_unapplied(Refuse),
     flag(
         "cert-file",
         Text(|c| &mut c.client_tls.options.cert_file),
@@ -340,7 +343,8 @@ static SECURITY: &[Flag] = &[
         "client-cert-auth",
         Switch(|c| &mut c.client_tls.options.client_cert_auth),
         "Require a certificate from each client.",
-    ),
+    )
+    .if_unapplied(Depends(demand::decide)),
     flag(
         "client-cert-file",
         Text(|c| &mut c.client_tls.options.client_cert_file),
@@ -385,7 +389,8 @@ static SECURITY: &[Flag] = &[
         "peer-client-cert-auth",
         Switch(|c| &mut c.peer_tls.options.client_cert_auth),
         "Require a certificate from each member that connects.",
-    ),
+    )
+    .if_unapplied(Depends(demand::decide)),
     flag(
         "peer-client-cert-file",
         Text(|c| &mut c.peer_tls.options.client_cert_file),

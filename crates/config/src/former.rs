@@ -4,13 +4,14 @@
 //! example under an older kubeadm.
 
 use crate::table::{Flag, Kind, own};
+use crate::unapplied::IfUnapplied::Warn;
 
 const fn renamed(name: &'static str, current: &'static str) -> Flag {
-    own(name, Kind::Renamed(current), "")
+    own(name, Kind::Renamed(current), "").if_unapplied(Warn)
 }
 
 const fn gate(name: &'static str, gate: &'static str) -> Flag {
-    own(name, Kind::Gate(gate), "")
+    own(name, Kind::Gate(gate), "").if_unapplied(Warn)
 }
 
 /// Settings that etcd has removed and ignores in a file. Its sample configuration and many templates

@@ -8,6 +8,7 @@ mod auto_join;
 mod bootstrap;
 mod certs_dir;
 mod check;
+mod data_dir;
 mod env_file;
 mod extension;
 mod file;
@@ -46,13 +47,15 @@ pub use etch_auto_join_types::Mode;
 pub use crate::archive::{Archive, StoreFlags};
 pub use crate::auto_join::{AutoJoin, parse as parse_member_list, read_member_list};
 pub use crate::bootstrap::AutoCompaction;
+pub use crate::check::{Consequence, Finding};
 pub use crate::env_file::parse as parse_env_file;
 pub use crate::gates::FeatureGates;
 pub use crate::help::set_git_sha;
 pub use crate::integrity::Integrity;
 pub use crate::parse::{flag_names, unknown_flag};
-pub use crate::start::{Check, from_flags, start};
+pub use crate::start::{Check, SettingsFile, from_flags, judge, start};
 pub use crate::summary::{log_starting, release};
+pub use crate::unapplied::Unapplied;
 pub use etch_net::{Network, Url, peer_urls, urls};
 
 /// The effective values of all flags. Fields have the names of their flags; sizes are in bytes.
@@ -270,12 +273,15 @@ pub struct Config {
     pub version: bool,
     /// Check the configuration and exit.
     pub check_config: bool,
+    /// Whether the settings are only [judged](judge), so that their files and addresses may not
+    /// exist on this machine.
+    pub is_elsewhere: bool,
     /// The environment file of a systemd service, which only the check reads.
     pub env_file: String,
     /// The flags that were given, by name.
     pub given: BTreeSet<String>,
-    /// A message for each setting of etch that was given but not applied.
-    pub unapplied: Vec<String>,
+    /// The settings that were given but not applied.
+    pub unapplied: Vec<Unapplied>,
     /// The command line as it may be shown: without passwords.
     pub command_line: Vec<String>,
 }
@@ -452,6 +458,7 @@ impl Default for Config {
             config_file: String::new(),
             version: false,
             check_config: false,
+            is_elsewhere: false,
             env_file: String::new(),
             given: BTreeSet::new(),
             unapplied: Vec::new(),

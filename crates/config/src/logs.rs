@@ -62,6 +62,9 @@ impl Config {
     /// Checks that the access log can be opened, before the server touches its data. A pipe is skipped: closing it
     /// again would give its reader an end of file.
     pub(super) fn check_access_log(&self) -> anyhow::Result<()> {
+        if self.is_elsewhere {
+            return Ok(());
+        }
         // `--check-config` must not create the file. The check may run as root, and the server
         // could then not write to the file.
         if self.check_config {

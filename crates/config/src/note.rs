@@ -14,15 +14,10 @@ pub(super) struct Note {
 /// Marks the notes that later steps act on, besides logging them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum NoteKind {
-    /// A setting was ignored. The note's field `setting` has its name, and the field `error` has
-    /// the reason.
-    Ignored,
     /// The configuration file has an unknown key, whose name is in the note's field `key`.
     UnknownKey,
     /// The configuration file has a known key in a place where it is not read.
     MisplacedKey,
-    /// `client-cert-auth` is set to true where it is not read. See [`crate::tls::demand`].
-    UnreadDemand,
     /// The note repeats the fatal startup error, and is logged after that error.
     Refusal,
     Other,

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::former::FORMER;
 use crate::note::Note;
+use crate::table::Flag;
 use crate::urls::without_password;
 use crate::{Config, extension, table};
 
@@ -101,6 +102,23 @@ pub(super) fn letters(name: &str) -> String {
     name.replace(['-', '_'], "").to_lowercase()
 }
 
+/// Returns the letters of a key or variable, without a prefix such as `etcd_`.
+pub(super) fn plain_name(name: &str) -> String {
+    let letters = letters(name);
+    letters.strip_prefix("etcd").or(letters.strip_prefix("etch")).unwrap_or(&letters).to_owned()
+}
+
+/// Returns the flag that a key stands for, in any spelling.
+pub(super) fn meant_by(name: &str) -> Option<&'static Flag> {
+    let plain = plain_name(name);
+    table::all().find(|flag| letters(flag.name) == plain && !ACTIONS.contains(&flag.name))
+}
+
+/// Like [`meant_by`], but a variable without a prefix belongs to another program.
+pub(super) fn meant_by_variable(name: &str) -> Option<&'static Flag> {
+    if plain_name(name) == letters(name) { None } else { meant_by(name) }
+}
+
 /// Flags of the actions that start no server. They have no environment variable.
 pub(super) const ACTIONS: [&str; 3] = ["version", "check-config", "env-file"];
 
@@ -130,7 +148,7 @@ pub(super) fn environment(
         };
         let is_set = match flag.is_in_etcd {
             true => set(config).map_err(|error| result = Err(error)).is_ok(),
-            false => extension::try_set(config, &name, notes, set),
+            false => extension::try_set(config, flag, &name, set),
         };
         if is_set {
             let shown = if is_secret(flag.name) { "***".into() } else { without_password(value) };
@@ -184,21 +202,6 @@ fn leftovers(
         }
     }
     Ok(())
-}
-
-/// Warns of variables that begin with `ETCH_` instead of `ETCD_`. `unread` has stricter rules for
-/// the archive's variables.
-pub(super) fn note_wrong_prefix(env: &[(String, String)], notes: &mut Vec<Note>) {
-    for (name, _) in env {
-        let Some(meant) = name.strip_prefix("ETCH_").map(|end| format!("ETCD_{end}")) else {
-            continue;
-        };
-        let mut flags = table::all().filter(|f| !f.is_of_archive() && !ACTIONS.contains(&f.name));
-        if flags.any(|flag| variable(flag.name) == meant) {
-            let message = format!("{name} is ignored; did you mean {meant}?");
-            notes.push(Note::new(Level::Warn, message, Vec::new()));
-        }
-    }
 }
 
 /// Strips trailing line breaks. A Kubernetes Secret that was created with `echo` ends with a line

@@ -3,6 +3,7 @@
 use etch_cli::redact::assignments_and_keys as message;
 use serde_json::Value;
 
+use crate::Finding;
 use crate::loaded::Loaded;
 use crate::note::Note;
 
@@ -13,7 +14,7 @@ const LOGIN_SECTION: &str = "discovery-config.client.auth.";
 pub(super) fn outcome(loaded: &mut Loaded, notes: &mut [Note]) {
     match loaded {
         Loaded::Serve(config, _) => {
-            config.unapplied.iter_mut().for_each(|text| *text = message(text));
+            config.unapplied.iter_mut().for_each(|setting| setting.why = message(&setting.why));
         }
         Loaded::Print(text) | Loaded::Complain(text, _) | Loaded::Refuse(text) => {
             *text = message(text);
@@ -23,6 +24,13 @@ pub(super) fn outcome(loaded: &mut Loaded, notes: &mut [Note]) {
         if let Value::String(text) = value {
             *text = message(text);
         }
+    }
+}
+
+/// Redacts the messages of findings.
+pub(super) fn findings(findings: &mut [Finding]) {
+    for finding in findings {
+        finding.message = message(&finding.message);
     }
 }
 

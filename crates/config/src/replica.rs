@@ -24,7 +24,9 @@ impl Config {
             return Ok(());
         }
         self.replica_sources()?;
-        self.join_password()?;
+        if !self.is_elsewhere {
+            self.join_password()?;
+        }
         let refused = [
             (
                 self.auto_join.is_active() || !self.auto_join.file.is_empty(),

@@ -2,12 +2,15 @@
 //! process is to end, for example after `--help`.
 
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::anyhow;
+use etch_gotext::os_error_text;
 use etch_os::logging::{Callback, Level, Logger};
 use etch_os::{log_info, log_warn};
 use serde_json::json;
 
+use crate::check::Report;
 use crate::env_file::EnvFile;
 use crate::file::{self, FileError};
 use crate::former::FORMER;
@@ -15,7 +18,8 @@ use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
 use crate::parse::{self, CommandLineError};
 use crate::table::Kind;
-use crate::{Config, check, help, limits, redact, tls, unapplied, unread};
+use crate::unapplied::Unapplied;
+use crate::{Config, Consequence, Finding, help, limits, redact, tls, unread};
 
 /// A callback with which the server validates the flags of its optional features, which this crate
 /// cannot validate. The second argument is the environment, with the variables of `--env-file`.
@@ -108,94 +112,192 @@ fn load_unredacted(
     on_log: Option<Callback>,
     notes: &mut Vec<Note>,
 ) -> Loaded {
+    let loaded = command_line(args.get(1..).unwrap_or_default()).and_then(|command_line| {
+        let env_file = EnvFile::read(&command_line)
+            .map_err(|error| Loaded::Complain(format!("error: {error}\n"), 1))?;
+        let sources = Sources::new(command_line, env, env_file);
+        let (config, validated) = sources.read(check, notes)?;
+        tls::note_skipped_certificates(&config, &sources.env, notes);
+        if config.check_config {
+            return Ok(Report::new(&config, &sources, &validated, notes).finish(&config, &sources));
+        }
+        // A refusal must remain the last note.
+        notes.splice(..0, config.unapplied.iter().map(Unapplied::note));
+        Ok(match validated.and_then(|()| config.open_log(on_log)) {
+            Ok(log) => Loaded::Serve(Box::new(config), log),
+            Err(error) => Loaded::Refuse(error.to_string()),
+        })
+    });
+    loaded.unwrap_or_else(|early| early)
+}
+
+/// A file of settings that the caller of [`judge`] has read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettingsFile {
+    /// The path, for messages.
+    pub path: String,
+    /// The contents.
+    pub bytes: Vec<u8>,
+    /// Whether this is an environment file of systemd. Otherwise it is a configuration file.
+    pub is_environment: bool,
+}
+
+/// Judges the settings of a server that may run on another machine or in a container. Returns the
+/// configuration, if it can be read, and the findings of `--check-config`. `args` exclude the
+/// program's name.
+///
+/// Only the configuration file and the limits file are read. If the settings name a configuration
+/// file that cannot be read here, nothing is judged.
+pub fn judge(
+    args: &[String],
+    env: &[(String, String)],
+    file: Option<&SettingsFile>,
+) -> (Option<Config>, Vec<Finding>) {
+    let judged = command_line(args).and_then(|mut command_line| {
+        command_line.is_elsewhere = true;
+        let of_env = file.filter(|file| file.is_environment);
+        let env_file = of_env.map(|file| EnvFile::new(&file.path, &file.bytes));
+        let mut sources = Sources::new(command_line, env, env_file.unwrap_or_default());
+        if let Some(file) = file.filter(|file| !file.is_environment) {
+            sources.command_line.config_file.clone_from(&file.path);
+            sources.file = Some(Ok(file.bytes.clone()));
+        } else if matches!(sources.file, Some(Err(_))) {
+            return Ok((None, sources.env_file.findings));
+        }
+        let mut notes = Vec::new();
+        let (mut config, validated) = sources.read(|_, _| Ok(()), &mut notes)?;
+        let findings = Report::new(&config, &sources, &validated, &notes).findings;
+        config.complete();
+        config.complete_data_dir();
+        Ok((validated.ok().map(|()| config), findings))
+    });
+    let (config, mut findings) = judged.unwrap_or_else(|early| match early {
+        Loaded::Refuse(text) | Loaded::Complain(text, _) => {
+            let error = text.lines().next().unwrap_or_default().to_owned();
+            (None, vec![Finding::new(Consequence::Refusal, error)])
+        }
+        Loaded::Serve(..) | Loaded::Print(_) => (None, Vec::new()),
+    });
+    redact::findings(&mut findings);
+    (config, findings)
+}
+
+/// Returns a configuration with only the values of the command line.
+fn command_line(args: &[String]) -> Result<Config, Loaded> {
     let mut config = Config::default();
-    match parse::command_line(&mut config, args.get(1..).unwrap_or_default()) {
-        Ok(()) => {}
-        Err(CommandLineError::Help) => return Loaded::Print(help::text()),
-        Err(CommandLineError::Unknown(name)) => {
-            let text = format!("flag provided but not defined: -{name}\n{}\n", help::USAGE);
-            return Loaded::Complain(text, 2);
+    let with_usage = |error| Loaded::Complain(format!("{error}\n{}\n", help::USAGE), 2);
+    parse::command_line(&mut config, args).map_err(|error| match error {
+        CommandLineError::Help => Loaded::Print(help::text()),
+        CommandLineError::Unknown(name) => {
+            with_usage(format!("flag provided but not defined: -{name}"))
         }
-        Err(CommandLineError::Flag(error)) => {
-            return Loaded::Complain(format!("{error}\n{}\n", help::USAGE), 2);
+        CommandLineError::Flag(error) => with_usage(error),
+        CommandLineError::Argument(argument) => {
+            Loaded::Refuse(format!("{argument:?} is not a valid flag"))
         }
-        Err(CommandLineError::Argument(argument)) => {
-            return Loaded::Refuse(format!("{argument:?} is not a valid flag"));
+    })?;
+    if config.version { Err(Loaded::Print(help::version())) } else { Ok(config) }
+}
+
+/// Everything that the operator has given.
+pub(super) struct Sources {
+    /// The values of the command line, and the path of the configuration file.
+    pub command_line: Config,
+    /// The environment, with the variables of `env_file`.
+    pub env: Vec<(String, String)>,
+    pub env_file: EnvFile,
+    /// The contents of the configuration file, if there is one.
+    file: Option<io::Result<Vec<u8>>>,
+}
+
+impl Sources {
+    fn new(mut command_line: Config, inherited: &[(String, String)], env_file: EnvFile) -> Self {
+        let env = env_file.environment(inherited);
+        let path = &mut command_line.config_file;
+        if path.is_empty() {
+            let variable = parse::variable("config-file");
+            path.extend(
+                env.iter().find(|(key, _)| *key == variable).map(|(_, path)| path.as_str()),
+            );
         }
+        let file = (!path.is_empty()).then(|| fs::read(path.as_str()));
+        Self { command_line, env, env_file, file }
     }
-    if config.version {
-        return Loaded::Print(help::version());
+
+    /// Returns the configuration, and the first reason for which the server refuses it.
+    fn read(
+        &self,
+        check: Check,
+        notes: &mut Vec<Note>,
+    ) -> Result<(Config, anyhow::Result<()>), Loaded> {
+        let env = &self.env[..];
+        let (mut config, read) = self.parse(notes)?;
+        config.auto_join.imply_by_file();
+        if read.is_ok() {
+            if self.file.is_some() {
+                config.find_hidden(&self.command_line, env, &self.env_file);
+            }
+            config.find_misspelt(env, &self.env_file);
+            unread::find_unknown(&mut config, env, notes);
+        }
+        zero_is_the_default(&mut config);
+        note_deprecated(&config, notes);
+        if read.is_err() {
+            return Ok((config, read));
+        }
+        // etcd panics on an unknown log level. Use the same message and exit code.
+        if Level::parse(&config.log_level).is_none() {
+            return Err(Loaded::Complain(
+                format!("unrecognized level: {:?}\n", config.log_level),
+                2,
+            ));
+        }
+        let derived = config
+            .apply_replica(notes)
+            .and_then(|()| config.apply_certs_dir())
+            .and_then(|()| config.apply_auto_join(notes))
+            .and_then(|()| config.finish_certs_dir(notes))
+            .and_then(|()| config.check_archive(env, notes))
+            .map(|()| tls::demand::find_incomplete(&mut config));
+        let validated = config
+            .judge_unapplied()
+            .and(derived)
+            .and_then(|()| check(&config, env))
+            .and_then(|()| config.validate(notes));
+        Ok((config, validated))
     }
-    let env_file = match EnvFile::read(&config) {
-        Ok(file) => file,
-        Err(error) => return Loaded::Complain(format!("error: {error}\n"), 1),
-    };
-    let env = &env_file.environment(env)[..];
-    if config.config_file.is_empty() {
-        let variable = parse::variable("config-file");
-        let path = env.iter().find(|(key, _)| *key == variable).map(|(_, path)| path.clone());
-        config.config_file = path.unwrap_or_default();
-    }
-    let command_line = config.clone();
-    let read = if config.config_file.is_empty() {
-        from_command_line(&mut config, env, notes)
-    } else {
-        let path = std::mem::take(&mut config.config_file);
-        config = Config { check_config: config.check_config, ..Config::default() };
-        let read = file::read(&mut config, &path, notes);
-        notes.push(Note::new(
-            Level::Info,
-            "loaded server configuration, other configuration command line flags and environment \
-             variables will be ignored if provided",
-            vec![("path", json!(path))],
-        ));
-        config.config_file = path;
+
+    /// Reads the configuration file, or else the environment.
+    fn parse(&self, notes: &mut Vec<Note>) -> Result<(Config, anyhow::Result<()>), Loaded> {
+        let Some(file) = &self.file else {
+            let mut config = self.command_line.clone();
+            let read = from_command_line(&mut config, &self.env, notes);
+            return Ok((config, read));
+        };
+        let Config { check_config, is_elsewhere, config_file: ref path, .. } = self.command_line;
+        let mut config = Config { check_config, is_elsewhere, ..Config::default() };
+        let read = match file {
+            Ok(bytes) => file::apply(&mut config, path, bytes, notes),
+            Err(e) => Err(FileError::Invalid(format!("open {path}: {}", os_error_text(e)))),
+        };
+        config.config_file.clone_from(path);
         match read {
-            Err(FileError::Url(error)) => return Loaded::Complain(format!("{error}\n"), 1),
+            Err(FileError::Url(error)) => Err(Loaded::Complain(format!("{error}\n"), 1)),
             Err(FileError::Invalid(error)) => {
                 notes.clear();
-                Err(anyhow!(error))
+                config.unapplied.clear();
+                Ok((config, Err(anyhow!(error))))
             }
             Ok(()) => {
-                if config.check_config {
-                    check::note_hidden(&config, &command_line, &env_file, notes);
-                }
-                Ok(())
+                notes.push(Note::new(
+                    Level::Info,
+                    "loaded server configuration, other configuration command line flags and environment \
+                     variables will be ignored if provided",
+                    vec![("path", json!(path))],
+                ));
+                Ok((config, Ok(())))
             }
         }
-    };
-    tls::demand::note_outside_file(&config, &command_line, env, notes);
-    config.auto_join.imply_by_file();
-    let mut ignored = match read {
-        Ok(()) => unapplied::find(&mut config, &command_line, env, notes),
-        Err(_) => Vec::new(),
-    };
-    zero_is_the_default(&mut config);
-    note_deprecated(&config, notes);
-    parse::note_wrong_prefix(env, notes);
-    // etcd panics on an unknown log level. Use the same message and exit code.
-    if read.is_ok() && Level::parse(&config.log_level).is_none() {
-        return Loaded::Complain(format!("unrecognized level: {:?}\n", config.log_level), 2);
-    }
-    let validated = read
-        .and_then(|()| unapplied::check_protective(&mut config, &ignored))
-        .and_then(|()| config.apply_replica(notes))
-        .and_then(|()| config.apply_certs_dir())
-        .and_then(|()| config.apply_auto_join(notes))
-        .and_then(|()| config.finish_certs_dir(notes))
-        .and_then(|()| unread::check(&mut config, &mut ignored, env, notes))
-        .and_then(|()| config.check_archive(env, notes))
-        .and_then(|()| check(&config, env))
-        .and_then(|()| config.validate(notes));
-    unapplied::report(&mut config, ignored, notes);
-    tls::note_skipped_certificates(&config, env, notes);
-    if config.check_config {
-        let sources = check::sources(&command_line, &env_file, env);
-        return check::report(&config, &sources, env_file, validated, notes);
-    }
-    match validated.and_then(|()| config.open_log(on_log)) {
-        Ok(log) => Loaded::Serve(Box::new(config), log),
-        Err(error) => Loaded::Refuse(error.to_string()),
     }
 }
 
@@ -207,8 +309,10 @@ fn from_command_line(
     // An invalid limits file is fatal only if it is given on the command line. If it is given in
     // the environment or the configuration file, the server starts and loads the file once it is
     // valid.
-    if !config.limits_file.is_empty() {
-        limits::load(&config.limits_file).map_err(|why| anyhow!("--limits-file: {why}"))?;
+    let path = &config.limits_file;
+    let is_unchecked = path.is_empty() || (config.is_elsewhere && limits::read(path).is_err());
+    if !is_unchecked {
+        limits::load(path).map_err(|why| anyhow!("--limits-file: {why}"))?;
     }
     parse::environment(config, env, notes)?;
     let least = Config::default().raft_read_timeout;
@@ -306,8 +410,7 @@ fn finish(mut config: Config, args: &[String], log: &Logger) -> Config {
     if let Some(host) = config.complete() {
         log_info!(log, "detected default host for advertise", "host" => host);
     }
-    if config.data_dir.is_empty() {
-        config.data_dir = format!("{}.etcd", config.name);
+    if config.complete_data_dir() {
         log_warn!(log, "'data-dir' was empty; using default", "data-dir" => config.data_dir);
     }
     config

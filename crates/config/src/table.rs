@@ -11,6 +11,7 @@ use crate::Config;
 pub(super) use crate::flags::GROUPS;
 use crate::former::FORMER;
 use crate::gates::FeatureGates;
+use crate::unapplied::IfUnapplied;
 use crate::urls::{self, Url};
 
 pub(super) const DEFAULT_ROTATION: &str =
@@ -65,23 +66,24 @@ pub(super) struct Flag {
     /// Whether etcd 3.7 has this flag. If not, etcd ignores the flag's environment variable and
     /// configuration file key; see [`crate::extension`].
     pub is_in_etcd: bool,
+    pub if_unapplied: IfUnapplied,
     pub help: &'static str,
 }
 
 /// A flag that this release acts on.
 pub(super) const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, kind, has_effect: true, is_in_etcd: true, help }
+    Flag { name, kind, has_effect: true, is_in_etcd: true, if_unapplied: IfUnapplied::Warn, help }
 }
 
 /// A flag that etcd 3.7 does not have.
 pub(super) const fn own(name: &'static str, kind: Kind, help: &'static str) -> Flag {
     let kind = if let Time(field) = kind { TimeWithDays(field) } else { kind };
-    Flag { name, kind, has_effect: true, is_in_etcd: false, help }
+    Flag { is_in_etcd: false, if_unapplied: IfUnapplied::NoCluster, ..flag(name, kind, help) }
 }
 
 /// A flag that is accepted and changes nothing.
 pub(super) const fn no_effect(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, kind, has_effect: false, is_in_etcd: true, help }
+    Flag { has_effect: false, ..flag(name, kind, help) }
 }
 
 /// Every flag, under its current name.
@@ -95,6 +97,11 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
 }
 
 impl Flag {
+    /// Sets what follows if the flag is given but not applied.
+    pub const fn if_unapplied(self, rule: IfUnapplied) -> Flag {
+        Flag { if_unapplied: rule, ..self }
+    }
+
     /// Whether the flag can be given without a value.
     pub fn is_switch(&self) -> bool {
         matches!(self.kind.current(), Switch(_) | Ignored | Gate(_))

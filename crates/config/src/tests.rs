@@ -313,7 +313,10 @@ fn invalid_configurations_are_refused_with_etcds_texts() {
             "expected IP in URL for binding (http://db1:2381)",
         ),
         (
-            &["--client-cert-auth", "--listen-console-urls=https://127.0.0.1:1,http://127.0.0.1:2"],
+            &[
+                "--trusted-ca-file=ca",
+                "--listen-console-urls=https://127.0.0.1:1,http://127.0.0.1:2",
+            ],
             "--client-cert-auth or --trusted-ca-file asks clients for a certificate, and --listen-console-urls would let them in without one: use https:// instead of http://127.0.0.1:2",
         ),
         (

@@ -1,165 +1,214 @@
-//! The rule for a setting of etch that is given but not applied: the server logs a warning,
-//! `--check-config` fails, and the member creates no new cluster. A member that has data starts.
+//! Settings that are given but not applied. The readers record them in [`Config::unapplied`], and
+//! the column [`IfUnapplied`] of the flag table decides what follows.
 //!
-//! The rule covers every flag that is declared with [`table::own`].
+//! A new rule needs a call of [`Config::ignore`] and a value in that column. The start, the creation
+//! of a cluster, `--check-config` and `etchutl doctor` then all follow the rule.
 
-use anyhow::{bail, ensure};
+use std::mem;
+
+use anyhow::{anyhow, ensure};
 use etch_os::logging::Level;
 use serde_json::json;
 
-use crate::note::{Note, NoteKind};
-use crate::parse::{ACTIONS, letters, variable, without_line_break};
+use crate::env_file::EnvFile;
+use crate::former::FORMER;
+use crate::note::Note;
+use crate::parse::{ACTIONS, meant_by_variable, variable, without_line_break};
 use crate::table::{self, Flag};
-use crate::{Config, extension};
+use crate::{Config, Consequence};
 
-/// The settings without which a server would give its data away, or would not be a replica. If such
-/// a setting is invalid, empty or hidden, even a server with data does not start.
-const PROTECTIVE: [&str; 3] = ["replica-of", "replica-feed", "certs-dir"];
+/// What follows if a flag is given but not applied.
+#[derive(Clone, Copy)]
+pub(super) enum IfUnapplied {
+    /// The server warns. See [`Unapplied::warning`].
+    Warn,
+    /// The member creates no new cluster, which might lack the members, the authentication or the
+    /// backup that the operator has asked for. A member that has data starts.
+    NoCluster,
+    /// Even a server with data does not start, because it would give its data away, or would not be
+    /// a replica. An empty value is refused too.
+    Refuse,
+    /// The function decides by the other settings. It may make them safe, and add to the message.
+    Depends(fn(&mut Config, &mut Unapplied) -> Consequence),
+}
 
 /// Why a setting is not applied.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// The value of a variable or key is invalid.
+    /// A variable or key has an invalid value, or the key is in a later YAML document.
     Invalid,
     /// A flag or variable is given beside a configuration file, which results in another value.
     Hidden,
-    /// The name has the wrong separators, the wrong case, or the wrong prefix.
+    /// The name has the wrong separators, the wrong case, the wrong prefix or the wrong section.
     Misspelt,
+    /// The name only resembles that of a flag.
+    Unknown,
+    /// The setting is read, but needs another setting that is missing.
+    Incomplete,
 }
 
 /// A setting that is given but not applied.
-pub(super) struct Unapplied {
-    pub flag: &'static Flag,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unapplied {
+    /// The flag that was meant; empty if there is none.
+    pub(super) flag: &'static str,
     /// The flag, variable or key as the operator wrote it.
-    pub name: String,
-    pub cause: Cause,
+    pub(super) name: String,
+    /// The value, if a rule can need it. It may be a password, so messages do not show it.
+    pub(super) value: String,
+    pub(super) cause: Cause,
     /// The message for the operator.
-    pub why: String,
+    pub(super) why: String,
+    /// Whether this is a variable of the process, which may be meant for another program.
+    is_inherited: bool,
+    pub(super) consequence: Consequence,
+}
+
+impl Unapplied {
+    /// The mildest consequence. Only an inherited variable passes `--check-config`.
+    pub(super) fn warning(&self) -> Consequence {
+        if self.is_inherited { Consequence::Hint } else { Consequence::Ignored }
+    }
+
+    /// The warning of a server that starts.
+    pub(super) fn note(&self) -> Note {
+        let message = match self.consequence {
+            Consequence::Hint => "ignored a setting",
+            _ => "ignored an invalid setting",
+        };
+        let fields = vec![("setting", json!(self.name)), ("error", json!(self.why))];
+        Note::new(Level::Warn, message, fields)
+    }
 }
 
 impl Config {
-    /// Fails if a setting of etch is not applied. A new cluster might lack the members, the
-    /// authentication or the backup that the operator has asked for.
+    /// Fails if a setting is not applied that a new cluster must not lack.
     pub fn check_may_create_cluster(&self) -> anyhow::Result<()> {
+        let needed = self.unapplied.iter().filter(|it| it.consequence >= Consequence::NoCluster);
+        let reasons: Vec<&str> = needed.map(|setting| setting.why.as_str()).collect();
         ensure!(
-            self.unapplied.is_empty(),
+            reasons.is_empty(),
             "this member creates no new cluster until you correct or remove the settings that it ignores: {}",
-            self.unapplied.join("; ")
+            reasons.join("; ")
         );
         Ok(())
     }
-}
 
-/// Warns of `flags`, which have no effect because the flag `main` is off. If `is_mistake`, the
-/// flags also fail `--check-config`, and the error is returned.
-pub(super) fn report_unused(
-    flags: &[String],
-    main: &str,
-    is_mistake: bool,
-    notes: &mut Vec<Note>,
-) -> Option<String> {
-    let first = flags.first()?;
-    let message = format!("these flags have no effect without {main}");
-    let why = format!("{}: {message}", flags.join(", "));
-    notes.push(Note::new(Level::Warn, message, vec![("flags", json!(flags))]));
-    if is_mistake {
-        notes.push(extension::ignored(first, &why));
+    /// Records that the setting `name`, which stands for `flag`, is not applied.
+    pub(super) fn ignore(
+        &mut self,
+        flag: &'static str,
+        name: &str,
+        cause: Cause,
+        why: String,
+    ) -> &mut Unapplied {
+        self.unapplied.push_mut(Unapplied {
+            flag,
+            name: name.to_owned(),
+            value: String::new(),
+            cause,
+            why,
+            is_inherited: false,
+            consequence: Consequence::Ignored,
+        })
     }
-    is_mistake.then_some(why)
-}
 
-fn own_flags() -> impl Iterator<Item = &'static Flag> {
-    table::all().filter(|flag| !flag.is_in_etcd && !ACTIONS.contains(&flag.name))
-}
-
-/// Finds the settings that `config` lacks. Call this before values are derived from other values.
-/// `command_line` holds only the values from the command line.
-pub(super) fn find(
-    config: &mut Config,
-    command_line: &Config,
-    env: &[(String, String)],
-    notes: &[Note],
-) -> Vec<Unapplied> {
-    let mut outside = command_line.clone();
-    let mut found = Vec::new();
-    for flag in own_flags() {
-        found.extend(invalid(flag, notes));
-        if !config.config_file.is_empty() {
-            found.extend(hidden(flag, config, &mut outside, env));
+    /// Warns of the given flags that `is_unused` selects, which have no effect because the flag
+    /// `main` is off. If `is_mistake`, they also count as not applied.
+    pub(super) fn report_unused(
+        &mut self,
+        is_unused: impl Fn(&str) -> bool,
+        main: &str,
+        is_mistake: bool,
+        notes: &mut Vec<Note>,
+    ) {
+        let given = self.given.iter().filter(|name| is_unused(name));
+        let unused: Vec<&Flag> = given.filter_map(|name| table::find(name)).collect();
+        let Some(first) = unused.first() else { return };
+        let names: Vec<String> = unused.iter().map(|flag| format!("--{}", flag.name)).collect();
+        let message = format!("these flags have no effect without {main}");
+        if is_mistake {
+            let why = format!("{}: {message}", names.join(", "));
+            self.ignore(first.name, &names[0], Cause::Incomplete, why);
         }
-        if !config.given.contains(flag.name) {
-            found.extend(misspelt(flag, env, notes));
-        }
+        notes.push(Note::new(Level::Warn, message, vec![("flags", json!(names))]));
     }
-    found
-}
 
-fn invalid(flag: &'static Flag, notes: &[Note]) -> Option<Unapplied> {
-    let variable = variable(flag.name);
-    let mut ignored = notes.iter().filter(|note| note.kind == NoteKind::Ignored);
-    let note = ignored.find(|note| [flag.name, &variable].contains(&note.text("setting")))?;
-    let name = note.text("setting").to_owned();
-    Some(Unapplied { flag, name, cause: Cause::Invalid, why: note.text("error").to_owned() })
-}
-
-fn hidden(
-    flag: &'static Flag,
-    config: &mut Config,
-    outside: &mut Config,
-    env: &[(String, String)],
-) -> Option<Unapplied> {
-    let (name, is_valid) = if outside.given.contains(flag.name) && !flag.show(outside).is_empty() {
-        (format!("--{}", flag.name), true)
-    } else {
-        let name = variable(flag.name);
-        let (_, value) = env.iter().find(|(key, value)| *key == name && !value.is_empty())?;
-        (name, flag.set(outside, without_line_break(value)).is_ok())
-    };
-    let differs = !is_valid || flag.show(outside) != flag.show(config);
-    let why = format!(
-        "{name} has no effect beside a configuration file: put {} into {}",
-        flag.name, config.config_file
-    );
-    differs.then_some(Unapplied { flag, name, cause: Cause::Hidden, why })
-}
-
-fn misspelt(flag: &'static Flag, env: &[(String, String)], notes: &[Note]) -> Option<Unapplied> {
-    let spellings = ["", "etcd", "etch"].map(|prefix| format!("{prefix}{}", letters(flag.name)));
-    let variable = variable(flag.name);
-    let of_env = env.iter().find_map(|(name, value)| {
-        // A variable without a prefix belongs to another program.
-        let is_meant =
-            !value.is_empty() && *name != variable && spellings[1..].contains(&letters(name));
-        is_meant.then_some((name.as_str(), variable.as_str()))
-    });
-    let unknown = notes.iter().filter(|note| note.kind == NoteKind::UnknownKey);
-    let key = unknown.map(|note| note.text("key")).find(|key| spellings.contains(&letters(key)));
-    let (name, meant) = key.zip(Some(flag.name)).or(of_env)?;
-    let why = format!("{name} is unknown (the setting is named {meant})");
-    Some(Unapplied { flag, name: name.to_owned(), cause: Cause::Misspelt, why })
-}
-
-/// Fails if the server must not start without one of the settings.
-pub(super) fn check_protective(config: &mut Config, found: &[Unapplied]) -> anyhow::Result<()> {
-    for flag in PROTECTIVE.into_iter().filter_map(table::find) {
-        // A misspelt variable may be meant for another program.
-        let mut certain = found.iter().filter(|setting| setting.cause != Cause::Misspelt);
-        if let Some(setting) = certain.find(|setting| setting.flag.name == flag.name) {
-            bail!("{}", setting.why);
-        }
-        if config.given.contains(flag.name) && flag.show(config).is_empty() {
-            bail!("--{} is empty", flag.name);
+    /// Records the flags and variables that have another value in the configuration file. Call this
+    /// before values are derived from other values.
+    pub(super) fn find_hidden(
+        &mut self,
+        command_line: &Config,
+        env: &[(String, String)],
+        env_file: &EnvFile,
+    ) {
+        let mut outside = command_line.clone();
+        for flag in table::all().chain(FORMER) {
+            if !flag.has_effect || flag.name == "config-file" || ACTIONS.contains(&flag.name) {
+                continue;
+            }
+            let given = Some(flag.show(&mut outside)).filter(|_| outside.given.contains(flag.name));
+            let name = variable(flag.name);
+            let inherited = env.iter().find(|(key, value)| *key == name && !value.is_empty());
+            let (name, value) = match (given, inherited) {
+                (Some(value), _) if !value.is_empty() => (format!("--{}", flag.name), value),
+                (_, None) => continue,
+                (_, Some((_, value))) if flag.is_in_etcd => (name, value.clone()),
+                (_, Some((_, value))) => (name, without_line_break(value).into()),
+            };
+            let mut changed = self.clone();
+            if flag.kind.set(&mut changed, &value).is_err() || changed != *self {
+                let why = format!(
+                    "{} has no effect beside a configuration file: move the setting into {}",
+                    env_file.place(&name),
+                    self.config_file
+                );
+                let setting = self.ignore(flag.name, &name, Cause::Hidden, why);
+                setting.is_inherited = !name.starts_with('-') && !env_file.has(&name);
+                setting.value = value;
+            }
         }
     }
-    Ok(())
-}
 
-/// Adds the warnings, and records the settings for [`Config::check_may_create_cluster`].
-pub(super) fn report(config: &mut Config, found: Vec<Unapplied>, notes: &mut Vec<Note>) {
-    // An invalid value has its warning already. A refusal must remain the last note.
-    let unreported = found.iter().filter(|setting| setting.cause != Cause::Invalid);
-    notes.splice(..0, unreported.map(|setting| extension::ignored(&setting.name, &setting.why)));
-    config.unapplied.extend(found.into_iter().map(|setting| setting.why));
+    /// Records the variables with a wrong prefix, wrong separators or the wrong case.
+    pub(super) fn find_misspelt(&mut self, env: &[(String, String)], env_file: &EnvFile) {
+        for (name, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
+            let Some(flag) = meant_by_variable(name) else { continue };
+            let right = variable(flag.name);
+            if *name != right {
+                let place = env_file.place(name);
+                let why = format!("{place} is unknown (the setting is named {right})");
+                let setting = self.ignore(flag.name, name, Cause::Misspelt, why);
+                setting.is_inherited = !env_file.has(name);
+                setting.value.clone_from(value);
+            }
+        }
+    }
+
+    /// Decides the consequence of each recorded setting, and returns the first refusal.
+    pub(super) fn judge_unapplied(&mut self) -> anyhow::Result<()> {
+        for flag in table::all().filter(|flag| matches!(flag.if_unapplied, IfUnapplied::Refuse)) {
+            if self.given.contains(flag.name) && flag.show(self).is_empty() {
+                let name = format!("--{}", flag.name);
+                self.ignore(flag.name, &name, Cause::Invalid, format!("{name} is empty"));
+            }
+        }
+        for mut setting in mem::take(&mut self.unapplied) {
+            let rule = table::find(setting.flag).map_or(IfUnapplied::Warn, |it| it.if_unapplied);
+            let is_misspelt = setting.cause == Cause::Misspelt;
+            setting.consequence = match rule {
+                IfUnapplied::Depends(decide) => decide(self, &mut setting),
+                IfUnapplied::Warn => setting.warning(),
+                _ if is_misspelt && self.given.contains(setting.flag) => setting.warning(),
+                // A misspelt variable may be meant for another program.
+                IfUnapplied::Refuse if !is_misspelt => Consequence::Refusal,
+                IfUnapplied::Refuse | IfUnapplied::NoCluster => Consequence::NoCluster,
+            };
+            self.unapplied.push(setting);
+        }
+        let refused = self.unapplied.iter().find(|it| it.consequence == Consequence::Refusal);
+        refused.map_or(Ok(()), |setting| Err(anyhow!("{}", setting.why)))
+    }
 }
 
 #[cfg(test)]
@@ -174,7 +223,7 @@ mod tests {
         assert!(notes.iter().any(|note| note.text("setting") == name), "{name}: {notes:?}");
         match loaded {
             Loaded::Serve(config, _) => assert!(config.check_may_create_cluster().is_err()),
-            other => assert!(PROTECTIVE.contains(&flag.name), "{name}: {other:?}"),
+            other => assert!(matches!(flag.if_unapplied, IfUnapplied::Refuse), "{name}: {other:?}"),
         }
         let checked = load(&["--check-config"]).0;
         assert!(matches!(&checked, Loaded::Complain(text, 1) if text.contains(name)), "{name}");
@@ -182,7 +231,7 @@ mod tests {
 
     #[test]
     fn the_rule_covers_every_flag_of_etch() {
-        for flag in own_flags() {
+        for flag in table::all().filter(|flag| !flag.is_in_etcd && !ACTIONS.contains(&flag.name)) {
             let name = variable(flag.name);
             let env = [(&*name, "?"), ("ETCD_CONFIG_FILE", "/dev/null")];
             is_reported(flag, &name, |args| run(args, &env));
@@ -230,8 +279,21 @@ mod tests {
     #[test]
     fn a_flag_beside_a_file_counts_only_if_the_file_has_another_value() {
         for (file, count) in [("memory-limit: 1024MiB", 0), ("memory-limit: 2GiB", 1), ("", 1)] {
-            let loaded = run_with_file(&["--memory-limit=1GiB", "--name=a"], file).0;
+            let loaded = run_with_file(&["--memory-limit=1GiB"], file).0;
             assert!(matches!(loaded, Loaded::Serve(c, _) if c.unapplied.len() == count), "{file}");
+        }
+    }
+
+    #[test]
+    fn a_hidden_setting_of_etcd_is_a_warning_and_fails_the_check_unless_it_is_inherited() {
+        let env = [("ETCD_CONFIG_FILE", "/dev/null"), ("ETCD_MAX_WALS", "3")];
+        for (args, name, is_valid) in [
+            (&["--check-config"][..], "ETCD_MAX_WALS", true),
+            (&["--check-config", "--name=a"], "--name", false),
+        ] {
+            config(&args[1..], &env).check_may_create_cluster().expect("only a warning");
+            assert!(run(&args[1..], &env).1.iter().any(|note| note.text("setting") == name));
+            assert_eq!(matches!(run(args, &env).0, Loaded::Print(_)), is_valid, "{name}");
         }
     }
 

@@ -3,74 +3,55 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
-use etch_os::logging::Level;
-use serde_json::json;
-
-use crate::Config;
 use crate::archive::ARCHIVE;
-use crate::extension::ignored;
 use crate::note::{Note, NoteKind};
 use crate::parse::variable;
 use crate::unapplied::{Cause, Unapplied};
+use crate::{Config, Consequence};
 
-/// Handles the archive settings in `unapplied`, and unknown names that look like archive settings.
+const RETENTION: &str = "archive-retention";
+
+/// Makes `config` safe without a setting of the archive, and adds the effect on the backup to the
+/// message.
 ///
 /// An invalid value stops the server. An unknown or overridden setting may be meant for another
 /// program, so it stops the server only if the cluster could write to an archive that it should
 /// only read.
-pub(super) fn check(
-    config: &mut Config,
-    unapplied: &mut [Unapplied],
-    env: &[(String, String)],
-    notes: &mut Vec<Note>,
-) -> anyhow::Result<()> {
-    for Unapplied { flag, name, cause, why } in &mut *unapplied {
-        match cause {
-            _ if !flag.is_of_archive() => {}
-            Cause::Invalid if config.archive.has_url() => bail!("{why}"),
-            Cause::Invalid => {}
-            Cause::Hidden | Cause::Misspelt => {
-                let effect = protect(config, name, why, flag.name == "archive-retention")?;
-                why.push_str(effect);
-            }
-        }
-    }
-    let mut names = unknown(env, notes);
-    names.retain(|name| unapplied.iter().all(|setting| setting.name != *name));
-    let may_be_retention = !config.given.contains("archive-retention");
-    for name in names {
-        let why = format!("{name} is unknown");
-        notes.push(match protect(config, &name, &why, may_be_retention)? {
-            "" => {
-                let fields = vec![("setting", json!(name)), ("error", json!(why))];
-                Note::new(Level::Warn, "ignored a setting of the archive", fields)
-            }
-            effect => ignored(&name, &format!("{why}{effect}")),
-        });
-    }
-    Ok(())
+pub(super) fn decide(config: &mut Config, setting: &mut Unapplied) -> Consequence {
+    let is_given = config.given.contains(setting.flag) && setting.cause != Cause::Hidden;
+    let is_needed = match setting.cause {
+        Cause::Invalid if config.archive.has_url() => return Consequence::Refusal,
+        Cause::Invalid => return Consequence::NoCluster,
+        // Templates often have these settings without a URL.
+        Cause::Incomplete => return Consequence::Ignored,
+        Cause::Misspelt if is_given && !is_of_archive(&setting.name) => return setting.warning(),
+        Cause::Hidden | Cause::Misspelt => !is_given,
+        Cause::Unknown => false,
+    };
+    let words = setting.name.to_lowercase().replace('_', "-");
+    let (consequence, effect) = if !config.archive.is_on() {
+        (Consequence::Ignored, "; this member makes no backup")
+    } else if words.contains("-read") || words.ends_with("only") {
+        (Consequence::Refusal, "; the member would write to the archive, see --archive-read-only")
+    } else if setting.flag == RETENTION && !is_given {
+        config.archive.retention = Duration::ZERO;
+        let effect =
+            "; since the retention is in doubt, this member deletes nothing from the archive";
+        (Consequence::Ignored, effect)
+    } else {
+        (Consequence::Hint, "")
+    };
+    setting.why += effect;
+    if is_needed { consequence.max(Consequence::NoCluster) } else { consequence }
 }
 
-/// Makes `config` safe without the setting `name`. Returns the effect on the backup, as a text to
-/// append to `why`.
-fn protect(
-    config: &mut Config,
-    name: &str,
-    why: &str,
-    may_be_retention: bool,
-) -> anyhow::Result<&'static str> {
-    let words = name.to_lowercase().replace('_', "-");
-    Ok(if !config.archive.is_on() {
-        "; this member makes no backup"
-    } else if words.contains("-read") || words.ends_with("only") {
-        bail!("{why}; the member would write to the archive, see --archive-read-only");
-    } else if may_be_retention {
-        config.archive.retention = Duration::ZERO;
-        "; since the retention is in doubt, this member deletes nothing from the archive"
-    } else {
-        ""
-    })
+/// Records the unknown names that look like archive settings. Each of them may be the retention.
+pub(super) fn find_unknown(config: &mut Config, env: &[(String, String)], notes: &[Note]) {
+    for name in unknown(env, notes) {
+        if config.unapplied.iter().all(|setting| setting.name != name) {
+            config.ignore(RETENTION, &name, Cause::Unknown, format!("{name} is unknown"));
+        }
+    }
 }
 
 fn is_of_archive(name: &str) -> bool {

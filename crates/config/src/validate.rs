@@ -7,7 +7,7 @@ use etch_tls::Version;
 use serde_json::json;
 
 use crate::note::{Note, NoteKind};
-use crate::tls::{demand, options};
+use crate::tls::options;
 use crate::{AutoCompaction, Config, table, urls};
 
 /// etcd's error for client URLs that are listened on but not advertised.
@@ -69,7 +69,6 @@ impl Config {
             notes.push(note);
         }
         self.check_tls_versions()?;
-        demand::check(self, notes)?;
         self.check_compaction(notes)?;
         if !matches!(self.auth_token.split(',').next(), Some("simple" | "jwt" | "")) {
             bail!("auth: invalid auth options");

@@ -224,7 +224,7 @@ fn mistakes_get_a_hint() {
     ] {
         dir.fails(line, hint);
     }
-    dir.succeeds("ETCH_NAME=a --check-config", "did you mean ETCD_NAME?");
+    dir.succeeds("ETCH_NAME=a --check-config", "the setting is named ETCD_NAME");
 }
 
 #[test]

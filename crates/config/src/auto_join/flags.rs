@@ -2,6 +2,7 @@
 
 use crate::table::Kind::{Choice, Switch, Text};
 use crate::table::{Flag, own};
+use crate::unapplied::IfUnapplied::Refuse;
 
 pub(crate) static AUTO_JOIN: &[Flag] = &[
     own(
@@ -44,10 +45,12 @@ pub(crate) static AUTO_JOIN: &[Flag] = &[
         "replica-of",
         Text(|c| &mut c.replica_of),
         "Run as a read replica, which serves the whole API from a copy of the data and is not a member. Give the peer URLs of members, observers or other replicas.",
-    ),
+    )
+    .if_unapplied(Refuse),
     own(
         "replica-feed",
         Choice(&["auto", "any-peer", "off"], |c| &mut c.replica_feed),
         "Which read replicas may copy the data from this server. With the default, 'auto', a replica needs a certificate with an allowed name, or root's password. 'any-peer' accepts every certificate that the peer port accepts, also for 'cluster init' and 'cluster recover', and needs no password while authentication is off. 'off' refuses all replicas.",
-    ),
+    )
+    .if_unapplied(Refuse),
 ];

@@ -15,7 +15,6 @@ use serde_json::json;
 use self::place::Host;
 use crate::bootstrap::DEFAULT_CLUSTER;
 use crate::note::Note;
-use crate::unapplied::report_unused;
 use crate::{Config, Url};
 
 /// The `--auto-join*` flags and `--observer`.
@@ -118,6 +117,15 @@ impl Config {
             return Ok(());
         }
         self.check_combinations()?;
+        if self.is_elsewhere {
+            // The machine's entry in the list gives the advertised URLs.
+            self.advertise_client_urls.clone_from(&self.listen_client_urls);
+            return if self.auto_join.file.is_empty() {
+                self.member_list().map(drop)
+            } else {
+                Ok(())
+            };
+        }
         self.check_credentials()?;
         self.default_to_peer_certificates();
         let list = self.member_list()?;
@@ -154,6 +162,9 @@ impl Config {
         if let Some((_, what)) = refused.iter().find(|(is_given, _)| *is_given) {
             bail!("{flag} cannot be used with {what}");
         }
+        if flags.cert.is_empty() != flags.key.is_empty() {
+            bail!("--auto-join-cert and --auto-join-key must be given together");
+        }
         let has_flag = match self.initial_cluster.as_str() {
             DEFAULT_CLUSTER => self.given.contains("initial-cluster"),
             list => !list.is_empty(),
@@ -174,9 +185,6 @@ impl Config {
     fn check_credentials(&self) -> anyhow::Result<()> {
         self.join_password()?;
         let AutoJoin { cert, key, cacert, .. } = &self.auto_join;
-        if cert.is_empty() != key.is_empty() {
-            bail!("--auto-join-cert and --auto-join-key must be given together");
-        }
         if !cert.is_empty() {
             let texts = (read("--auto-join-cert", cert)?, read("--auto-join-key", key)?);
             let identity = Some((named(cert, &texts.0), named(key, &texts.1)));
@@ -210,13 +218,12 @@ impl Config {
     }
 
     fn warn_of_unused_credentials(&mut self, notes: &mut Vec<Note>) {
-        let names = self.given.iter().filter(|name| name.starts_with("auto-join-"));
-        let names =
-            names.filter(|name| self.mode().is_member() || !name.ends_with("password-file"));
-        let unused: Vec<String> = names.map(|name| format!("--{name}")).collect();
-        let is_mistake = self.mode().is_member() && !self.given.contains("auto-join");
-        let error = report_unused(&unused, "--auto-join or --observer", is_mistake, notes);
-        self.unapplied.extend(error);
+        let is_member = self.mode().is_member();
+        let is_unused = |name: &str| {
+            name.starts_with("auto-join-") && (is_member || !name.ends_with("password-file"))
+        };
+        let is_mistake = is_member && !self.given.contains("auto-join");
+        self.report_unused(is_unused, "--auto-join or --observer", is_mistake, notes);
     }
 }
 

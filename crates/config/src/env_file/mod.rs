@@ -13,11 +13,11 @@ use std::fs;
 use anyhow::anyhow;
 use etch_gotext::os_error_text;
 
-use self::syntax::Assignment;
 pub use self::syntax::parse;
+use self::syntax::{Assignment, Mistake};
 use crate::former::{FORMER, REMOVED};
-use crate::parse::{ACTIONS, is_secret, letters, variable};
-use crate::{Config, table};
+use crate::parse::{ACTIONS, is_secret, meant_by_variable, variable};
+use crate::{Config, Consequence, Finding, table};
 
 /// etcd reads this variable, although it has no such flag.
 const WITHOUT_FLAG: &str = "ETCD_UNSUPPORTED_ARCH";
@@ -26,9 +26,8 @@ const WITHOUT_FLAG: &str = "ETCD_UNSUPPORTED_ARCH";
 #[derive(Default)]
 pub(super) struct EnvFile {
     pub path: String,
-    pub warnings: Vec<String>,
-    pub errors: Vec<String>,
-    /// The last assignment of each variable, except for the unknown settings.
+    pub findings: Vec<Finding>,
+    /// The last assignment of each variable.
     variables: BTreeMap<String, Assignment>,
 }
 
@@ -42,37 +41,49 @@ impl EnvFile {
         let path = &command_line.env_file;
         let bytes = fs::read(path)
             .map_err(|e| anyhow!("--env-file: open {path}: {}", os_error_text(&e)))?;
-        let contents = parse(&bytes);
-        let errors = contents.mistakes.iter().map(|(line, why)| format!("{path}:{line}: {why}"));
-        let mut file = Self { path: path.clone(), errors: errors.collect(), ..Self::default() };
+        Ok(Self::new(path, &bytes))
+    }
+
+    /// Parses the contents of the file at `path`.
+    pub fn new(path: &str, bytes: &[u8]) -> Self {
+        let contents = parse(bytes);
+        let mut file = Self { path: path.to_owned(), ..Self::default() };
+        for (line, mistake) in contents.mistakes {
+            let is_fatal = mistake == Mistake::Encoding;
+            let consequence = if is_fatal { Consequence::Refusal } else { Consequence::Ignored };
+            file.report(consequence, line, &mistake.to_string());
+        }
         let flags = table::all().chain(FORMER).filter(|flag| !ACTIONS.contains(&flag.name));
         let known: Vec<String> = flags.map(|flag| variable(flag.name)).collect();
         for assignment in contents.assignments {
             file.add(assignment, &known);
         }
-        Ok(file)
+        file
+    }
+
+    fn report(&mut self, consequence: Consequence, line: usize, what: &str) {
+        self.findings.push(Finding::new(consequence, format!("{}:{line}: {what}", self.path)));
     }
 
     fn add(&mut self, assignment: Assignment, known: &[String]) {
         let Assignment { line, name, value } = &assignment;
-        let place = format!("{}:{line}", self.path);
-        let lower = name.to_lowercase();
+        let (line, lower) = (*line, name.to_lowercase());
         if known.contains(name) {
             if value.contains('$') && !is_secret(&lower.replace('_', "-")) {
-                self.warnings.push(format!("{place}: systemd does not expand the $ in {name}"));
+                let what = format!("systemd does not expand the $ in {name}");
+                self.report(Consequence::Hint, line, &what);
             }
-        } else if let Some(("etcd" | "etch", rest)) = lower.split_once('_')
+        } else if let Some(("etcd" | "etch", _)) = lower.split_once('_')
             && name != WITHOUT_FLAG
             && !REMOVED.iter().any(|flag| variable(flag) == *name)
+            // A misspelt name is reported as a setting that is not applied.
+            && meant_by_variable(name).is_none()
         {
-            let spelling = format!("etcd{}", letters(rest));
-            let meant = known.iter().find(|known| letters(known) == spelling);
-            let hint = meant.map(|meant| format!(" (the setting is named {meant})"));
-            self.errors.push(format!("{place}: {name} is unknown{}", hint.unwrap_or_default()));
-            return;
+            self.report(Consequence::Ignored, line, &format!("{name} is unknown"));
         }
         if let Some(earlier) = self.variables.insert(name.clone(), assignment) {
-            self.warnings.push(format!("{place}: {} replaces line {}", earlier.name, earlier.line));
+            let what = format!("{} replaces line {}", earlier.name, earlier.line);
+            self.report(Consequence::Hint, line, &what);
         }
     }
 
@@ -88,9 +99,11 @@ impl EnvFile {
         inherited.iter().filter(|(name, _)| !self.has(name)).cloned().chain(own).collect()
     }
 
-    /// Returns the place of a variable's assignment, for a message, and its value.
-    pub fn get(&self, name: &str) -> Option<(String, String)> {
-        let Assignment { line, value, .. } = self.variables.get(name)?;
-        Some((format!("{}:{line}: {name}", self.path), value.clone()))
+    /// Returns `name` for a message, after its file and line if the file assigns it.
+    pub fn place(&self, name: &str) -> String {
+        match self.variables.get(name) {
+            Some(Assignment { line, .. }) => format!("{}:{line}: {name}", self.path),
+            None => name.to_owned(),
+        }
     }
 }

@@ -53,6 +53,17 @@ pub struct Contents {
     pub(super) mistakes: Vec<(usize, Mistake)>,
 }
 
+impl Contents {
+    /// Whether the text begins with other lines than assignments and comments, as YAML, a unit and
+    /// most shell scripts do.
+    pub fn is_other_format(&self) -> bool {
+        let first = self.assignments.first().map_or(usize::MAX, |first| first.line);
+        self.mistakes.iter().any(|(line, mistake)| {
+            *line < first && !matches!(mistake, Mistake::ByteOrderMark | Mistake::ContinuedComment)
+        })
+    }
+}
+
 /// Reads an environment file as systemd does. Comments may have any encoding.
 pub fn parse(bytes: &[u8]) -> Contents {
     let mut reader = Reader { rest: bytes, line: 1, contents: Contents::default() };

@@ -211,7 +211,6 @@ fn keys_without_effect_are_logged() {
         notes("client-cert-auth: true\nsocket-options: {x: 1}\nproxy: 'off'\nname: x\n"),
         [
             "client-cert-auth c.yml:1 this key has an effect in the group client-transport-security only",
-            "client-cert-auth c.yml:1: client-cert-auth ignored a demand for certificates",
             "socket-options.x c.yml:2 unknown key in the configuration file",
             "proxy c.yml:3 unknown key in the configuration file",
         ]

@@ -3,103 +3,66 @@
 //! etcd starts with such settings. It then admits every client if it has not read the demand, and
 //! the certificates of all the system's CAs if no CA file is named.
 
-use anyhow::bail;
 use etch_gotext::parse_bool;
-use etch_os::logging::Level;
-use serde_json::json;
 
-use crate::note::{Note, NoteKind};
-use crate::parse::{letters, variable};
-use crate::{Config, Tls, Url};
+use crate::parse::variable;
+use crate::unapplied::{Cause, Unapplied};
+use crate::{Config, Consequence, Url};
 
 /// The flags that demand certificates.
 pub(crate) const OF_CLIENTS: &str = "client-cert-auth";
 pub(crate) const OF_PEERS: &str = "peer-client-cert-auth";
 
-/// Records that `flag` is set to true at a `place` where it is not read.
-pub(crate) fn note_unread(flag: &str, place: &str, notes: &mut Vec<Note>) {
-    let fields = vec![("flag", json!(flag)), ("place", json!(place))];
-    let note = Note::new(Level::Debug, "ignored a demand for certificates", fields);
-    notes.push(Note { kind: NoteKind::UnreadDemand, ..note });
+/// Whether the side of `flag` has a TLS port, but no CA for the certificates of its clients.
+fn lacks_ca(config: &Config, flag: &str) -> bool {
+    let (tls, has_tls) = match flag {
+        OF_PEERS => (&config.peer_tls, config.listen_peer_urls.iter().any(Url::is_tls)),
+        _ => (&config.client_tls, config.client_side_urls().any(Url::is_tls)),
+    };
+    let has_ca = !tls.options.trusted_ca_file.is_empty() || !config.certs_dir.is_empty();
+    has_tls && !tls.is_self_signed() && !has_ca
 }
 
-/// Returns the letters of a key or variable, without a prefix such as `etcd_`.
-pub(crate) fn plain_name(name: &str) -> String {
-    letters(name).trim_start_matches("etcd").trim_start_matches("etch").to_owned()
+fn ca_flag(flag: &str) -> String {
+    flag.replace(OF_CLIENTS, "trusted-ca-file")
 }
 
-/// Records the demands in misspelt variables, and in the flags and variables that a configuration
-/// file hides. `command_line` holds only the values from the command line.
-pub(crate) fn note_outside_file(
-    config: &Config,
-    command_line: &Config,
-    env: &[(String, String)],
-    notes: &mut Vec<Note>,
-) {
-    let has_file = !config.config_file.is_empty();
-    for (flag, tls) in [(OF_CLIENTS, &command_line.client_tls), (OF_PEERS, &command_line.peer_tls)]
-    {
-        if has_file && tls.options.client_cert_auth {
-            note_unread(flag, &format!("--{flag} beside a configuration file"), notes);
-        }
-        // A variable without a prefix belongs to another program.
-        let spellings = ["etcd", "etch"].map(|prefix| format!("{prefix}{}", letters(flag)));
-        for (name, value) in env {
-            if !spellings.contains(&letters(name)) || !parse_bool(value).is_ok_and(|is_on| is_on) {
-                continue;
-            }
-            if has_file {
-                note_unread(flag, &format!("{name} beside a configuration file"), notes);
-            } else if *name != variable(flag) {
-                note_unread(flag, name, notes);
-            }
+/// Records the demands that are read, but name no CA.
+pub(crate) fn find_incomplete(config: &mut Config) {
+    let demands = [&config.client_tls, &config.peer_tls].map(|tls| tls.options.client_cert_auth);
+    for (flag, is_on) in [OF_CLIENTS, OF_PEERS].into_iter().zip(demands) {
+        if is_on && lacks_ca(config, flag) {
+            let why = format!(
+                "--{flag} without --{} would admit the certificates of every CA that the system trusts; \
+                 name your CA's file, or the system's bundle if you want those CAs",
+                ca_flag(flag)
+            );
+            config.ignore(flag, &format!("--{flag}"), Cause::Incomplete, why);
         }
     }
 }
 
-/// Fails if certificates are demanded for a TLS port, but no CA is named for them.
-pub(crate) fn check(config: &Config, notes: &[Note]) -> anyhow::Result<()> {
-    if config.client_side_urls().any(Url::is_tls) {
-        check_side(config, &config.client_tls, "client", OF_CLIENTS, notes)?;
+/// Refuses a demand that is not applied, unless the side checks certificates anyway or has no TLS.
+pub(crate) fn decide(config: &mut Config, setting: &mut Unapplied) -> Consequence {
+    let flag = setting.flag;
+    if setting.cause == Cause::Incomplete {
+        return Consequence::Refusal;
     }
-    if config.listen_peer_urls.iter().any(Url::is_tls) {
-        check_side(config, &config.peer_tls, "peer", OF_PEERS, notes)?;
+    if !parse_bool(&setting.value).is_ok_and(|is_on| is_on) || !lacks_ca(config, flag) {
+        return setting.warning();
     }
-    Ok(())
-}
-
-fn check_side(
-    config: &Config,
-    tls: &Tls,
-    side: &str,
-    flag: &str,
-    notes: &[Note],
-) -> anyhow::Result<()> {
-    if tls.is_self_signed() || !tls.options.trusted_ca_file.is_empty() {
-        return Ok(());
-    }
-    let ca_flag = flag.replace(OF_CLIENTS, "trusted-ca-file");
-    if tls.options.client_cert_auth {
-        bail!(
-            "--{flag} without --{ca_flag} would admit the certificates of every CA that the system trusts; \
-             name your CA's file, or the system's bundle if you want those CAs"
-        );
-    }
-    let mut unread = notes.iter().filter(|note| note.kind == NoteKind::UnreadDemand);
-    if let Some(note) = unread.find(|note| note.text("flag") == flag) {
-        let advice = if config.config_file.is_empty() {
-            format!("set {} and {}", variable(flag), variable(&ca_flag))
-        } else {
-            format!(
-                "put client-cert-auth and trusted-ca-file into the section {side}-transport-security"
-            )
-        };
-        bail!(
-            "{} has no effect, so the {side} port would ask for no certificate; {advice}, or remove the setting",
-            note.text("place")
-        );
-    }
-    Ok(())
+    let side = if flag == OF_PEERS { "peer" } else { "client" };
+    let advice = if config.config_file.is_empty() {
+        format!("set {} and {}", variable(flag), variable(&ca_flag(flag)))
+    } else {
+        format!(
+            "put client-cert-auth and trusted-ca-file into the section {side}-transport-security"
+        )
+    };
+    setting.why += &format!(
+        ". The {side} port would ask for no certificate, so {advice}, or remove the setting"
+    );
+    Consequence::Refusal
 }
 
 #[cfg(test)]
