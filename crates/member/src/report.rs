@@ -10,7 +10,7 @@ use etch_config::{Config, Url, urls};
 use etch_disk::fs::Disk;
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
-use etch_raft_node::Recovered;
+use etch_raft_node::{Recovered, Recovery};
 use etch_state::members::{Member as MemberRow, Members};
 
 use crate::Member;
@@ -65,15 +65,23 @@ fn stored_members(recovered: &Recovered, log: &Logger) {
 }
 
 /// Warns before a member starts without data beside the directory that was probably meant.
-pub fn data_nearby(config: &Config, disk: &dyn Disk, log: &Logger) {
-    let found = etch_raft_node::data_nearby(disk, Path::new(&config.data_dir));
+pub fn data_nearby(config: &Config, recovery: &Recovery, disk: &dyn Disk, log: &Logger) {
+    let mut found = recovery.data_elsewhere(disk);
+    if config.has_default_data_dir() {
+        // The member may have had another name. Several members can share a working directory, so
+        // this is no reason to refuse.
+        let beside = etch_raft_node::data_nearby(disk, Path::new("."));
+        found.extend(beside.into_iter().filter(|dir| {
+            dir.extension().is_some_and(|end| end == "etcd") && !dir.ends_with(&config.data_dir)
+        }));
+    }
     if found.is_empty() {
         return;
     }
     log_warn!(
         log,
-        "--data-dir has no data, but a directory one level above or below it has. To use that data, stop this \
-         member and set --data-dir to that directory",
+        "--data-dir has no data, but another directory has. To use that data, stop this member and set \
+         --data-dir to that directory",
         "data-dir" => config.data_dir,
         "found-data-dirs" => found.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>(),
     );

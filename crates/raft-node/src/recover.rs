@@ -56,6 +56,9 @@ pub struct Recovery {
     pub wal_dir: PathBuf,
     /// `DATA/member/snap`.
     pub snap_dir: PathBuf,
+    /// Other paths that the operator may have meant as the data directory, each with the reason. See
+    /// [`Recovery::check_no_data_nearby`].
+    pub meant_dirs: Vec<(PathBuf, String)>,
     /// The member for which a new directory is created.
     pub new_member: Member,
     /// The other initial members of a new cluster.
@@ -169,6 +172,7 @@ impl Recovery {
         Self {
             wal_dir: wal_dir.into(),
             snap_dir: snap_dir.into(),
+            meant_dirs: Vec::new(),
             new_member: Member::default(),
             others: Vec::new(),
             joins: None,

@@ -7,10 +7,9 @@ mod settings;
 
 use std::sync::Arc;
 
-use etch_config::{Config, urls};
+use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_disk::wal::WalError;
-use etch_net::ListEntry;
 use etch_os::logging::Logger;
 use etch_raft_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
 use etch_raft_transport::Client;
@@ -65,7 +64,7 @@ impl<'a> Startup<'a> {
         etch_config::log_starting(config, log, !is_new);
         report::wide_permissions(&recovery.snap_dir, log);
         if is_new && config.mode().is_member() {
-            report::data_nearby(config, disk.as_ref(), log);
+            report::data_nearby(config, &recovery, disk.as_ref(), log);
         }
         // Ignore damage markers if the WAL is gone, since an operator may have removed it to reset
         // the member. With `--auto-join` the markers always count, because the member resets
@@ -215,13 +214,7 @@ impl<'a> Startup<'a> {
         check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         if self.config.initial_cluster_state != "existing" {
-            let config = self.config;
-            // A first start stores the URL from the list, which may differ from the advertised URL.
-            let listed =
-                ListEntry::split(&config.initial_cluster).filter(|e| e.name == config.name);
-            let mut own = urls::strings(&config.initial_advertise_peer_urls);
-            own.extend(listed.map(|entry| entry.url.to_owned()));
-            self.recovery.check_no_data_nearby(self.disk.as_ref(), &own)?;
+            self.recovery.check_no_data_nearby(self.disk.as_ref(), &self.config.own_peer_urls())?;
         }
         match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
             Origin::Founded { us, others } => {

@@ -47,6 +47,7 @@ pub fn recovery(config: &Config, memory: MemoryShares) -> anyhow::Result<Recover
     Ok(Recovery {
         wal_dir,
         snap_dir: member_dir.join("snap"),
+        meant_dirs: config.meant_data_dirs(),
         new_member,
         others: Vec::new(),
         joins: None,

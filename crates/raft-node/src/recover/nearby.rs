@@ -1,10 +1,10 @@
-//! Finds the data directory that was meant by a path that is one level off, and keeps an empty
-//! cluster from being created beside it.
+//! Finds the data directory that was meant by a path that is one level off, or by a setting without
+//! effect, and keeps an empty cluster from being created instead.
 
 use std::path::{Path, PathBuf};
 
 use etch_api::pb::raftpb::Entry;
-use etch_disk::fs::Disk;
+use etch_disk::fs::{Disk, Open};
 use etch_disk::wal::{self, RecordKind};
 use etch_state::offline;
 use prost::Message as _;
@@ -15,46 +15,95 @@ use crate::restore::parent;
 /// The address in the peer URL of a server that was started or restored without that setting.
 const DEFAULT_ADDRESS: &str = "localhost:2380";
 
+/// The database of a data directory.
+const DATABASE: &str = "member/snap/db";
+
 /// The data directories directly above and below `dir`, sorted. Debian's etcd has its data in `/var/lib/etcd/default`,
 /// others in `/var/lib/etcd`; and `member` is easily taken for the data directory.
 pub fn data_nearby(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
     let below = disk.list(dir).unwrap_or_default().into_iter().map(|name| dir.join(name));
     let above = dir.parent().map(|up| if up.as_os_str().is_empty() { Path::new(".") } else { up });
-    // Lossy: a neighbour such as `lost+found` may be unreadable, and is then no evidence of data.
-    let has_data = |dir: &PathBuf| disk.exists(&dir.join("member/snap/db")).unwrap_or(false);
-    let mut found: Vec<PathBuf> = below.chain(above.map(Path::to_owned)).filter(has_data).collect();
+    let mut found: Vec<PathBuf> = below.chain(above.map(Path::to_owned)).collect();
+    found.retain(|dir| has_data(disk, dir));
     found.sort();
     found
 }
 
+fn has_data(disk: &dyn Disk, dir: &Path) -> bool {
+    // Lossy: a neighbour such as `lost+found` may be unreadable, and is then no evidence of data.
+    disk.exists(&dir.join(DATABASE)).unwrap_or(false)
+}
+
+/// Whether two data directories have the same database file.
+fn is_same(disk: &dyn Disk, one: &Path, other: &Path) -> bool {
+    let file = disk.open(&one.join(DATABASE), Open::Read);
+    file.and_then(|file| file.is_at(&other.join(DATABASE))).unwrap_or(false)
+}
+
 impl Recovery {
-    /// Fails if a directory directly above or below the data directory has the data of this member.
-    ///
-    /// Nested instances have different peer URLs, so the data must have one of `peer_urls`, with any scheme. If this member
-    /// has the default URL, data with any other URL counts. Data with the default URL counts if it was ever used. A directory
-    /// that is unreadable or locked does not count.
+    /// Default settings for a data directory that contains its WAL.
+    pub fn of_data_dir(dir: &Path) -> Self {
+        Self::new(dir.join("member/wal"), dir.join("member/snap"))
+    }
+
+    /// Returns the other directories with data among [`Recovery::meant_dirs`], and directly above or below them or the
+    /// data directory.
+    pub fn data_elsewhere(&self, disk: &dyn Disk) -> Vec<PathBuf> {
+        let own = parent(self.member_dir());
+        let meant = self.meant_dirs.iter().map(|(dir, _)| dir.as_path());
+        let named = meant.clone().filter(|dir| has_data(disk, dir)).map(Path::to_owned);
+        let nearby = [own].into_iter().chain(meant).flat_map(|dir| data_nearby(disk, dir));
+        named.chain(nearby).filter(|dir| !is_same(disk, own, dir)).collect()
+    }
+
+    /// Fails if [another directory](Recovery::data_elsewhere) has the [data that was meant](Recovery::check_not_meant).
+    /// A directory that is unreadable or locked does not count.
     pub fn check_no_data_nearby(
         &self,
         disk: &dyn Disk,
         peer_urls: &[String],
     ) -> Result<(), RecoverError> {
-        let is_ours = |dir: &PathBuf| {
-            let other = Self::new(dir.join("member/wal"), dir.join("member/snap"));
-            let is_own = |url: &str| match url {
-                // Debian's etcd starts once when it is installed, and leaves an unused directory.
-                DEFAULT_ADDRESS => other.is_used(disk),
-                _ => peer_urls.iter().any(|own| [url, DEFAULT_ADDRESS].contains(&address(own))),
-            };
-            other.own_urls(disk).iter().any(|url| is_own(address(url)))
+        let found = self.data_elsewhere(disk).into_iter();
+        let mut free = found.filter(|dir| Self::of_data_dir(dir).lock(disk).is_ok());
+        free.try_for_each(|dir| self.check_not_meant(disk, &dir, peer_urls))
+    }
+
+    /// Fails if `found`, which no server uses, has the data that was meant for this member.
+    ///
+    /// Any data in one of [`Recovery::meant_dirs`] counts. Nested instances have different peer URLs, so data one level
+    /// away must have one of `peer_urls`, with any scheme. If this member has the default URL, data with any other URL
+    /// counts. Data with the default URL counts if it was ever used.
+    pub fn check_not_meant(
+        &self,
+        disk: &dyn Disk,
+        found: &Path,
+        peer_urls: &[String],
+    ) -> Result<(), RecoverError> {
+        let other = Self::of_data_dir(found);
+        let is_own = |url: &str| match url {
+            // Debian's etcd starts once when it is installed, and leaves an unused directory.
+            DEFAULT_ADDRESS => other.is_used(disk),
+            _ => peer_urls.iter().any(|own| [url, DEFAULT_ADDRESS].contains(&address(own))),
         };
-        let dir = parent(self.member_dir());
-        let Some(found) = data_nearby(disk, dir).into_iter().find(is_ours) else { return Ok(()) };
-        Err(RecoverError::Refused(format!(
-            "{dir} has no data, but {found} probably has the data of this member. Set --data-dir (ETCD_DATA_DIR) to {found}. \
-             To create an empty cluster instead, first move that data to another place",
-            dir = dir.display(),
-            found = found.display(),
-        )))
+        let is_found = |dir: &Path| is_same(disk, dir, found);
+        let named = self.meant_dirs.iter().find(|(dir, _)| is_found(dir));
+        let (dir, shown) = (parent(self.member_dir()).display(), found.display());
+        let why = if let Some((_, reason)) = named {
+            format!(
+                "no data directory is set, and the default {dir} has no data, but {shown} has data ({reason}). To use \
+                 that data, set data-dir to {shown}. To create an empty cluster instead, set data-dir to an empty directory"
+            )
+        } else if self.data_elsewhere(disk).iter().any(|dir| is_found(dir))
+            && other.own_urls(disk).iter().any(|url| is_own(address(url)))
+        {
+            format!(
+                "{dir} has no data, but {shown} probably has the data of this member. Set --data-dir (ETCD_DATA_DIR) to \
+                 {shown}. To create an empty cluster instead, first move that data to another place"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(RecoverError::Refused(why))
     }
 
     /// Whether the database or the log shows that a client has written keys, leases or users.
@@ -76,8 +125,6 @@ impl Recovery {
     /// Returns the stored peer URLs of the directory's member. If the WAL is elsewhere, the member's id is unknown, and
     /// each member counts that may have written the database.
     fn own_urls(&self, disk: &dyn Disk) -> Vec<String> {
-        let Ok(lock) = self.lock(disk) else { return Vec::new() };
-        drop(lock);
         let own = self.inspect(disk).and_then(|mut stored| stored.members.remove(&stored.id));
         if let Some(own) = own {
             return own.peer_urls;
