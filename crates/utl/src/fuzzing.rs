@@ -7,7 +7,7 @@ use crate::v2::{log, request};
 
 /// Finds the settings in a file as `doctor` does, and reads each value as every type.
 pub fn settings(file: &[u8]) -> anyhow::Result<()> {
-    let settings = Settings::parse_with(file, &[])?;
+    let settings = Settings::parse_with("file", file, &[])?;
     for setting in &settings.list {
         let _ = (setting.is_on(), settings.number(&setting.name), settings.size(&setting.name));
     }

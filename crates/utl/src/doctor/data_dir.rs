@@ -1,35 +1,70 @@
 //! Checks whether the settings lead the target to the examined data directory. A server that looks
-//! in another directory finds no data, and creates an empty cluster without authentication. etch
-//! refuses to do so if the data is one level above or below that directory.
+//! in another directory finds no data, and creates an empty cluster without authentication. The
+//! server's own code says whether etch refuses to do so.
 
 use std::fs;
 use std::path::Path;
 
+use etch_config::Config;
+use etch_raft_node::Recovery;
+
 use super::facts::Input;
 use super::finding::{Finding, Severity, Target};
+use super::for_etch::SERVICE_DIR;
 use super::settings::{Form, Settings};
+use crate::files;
 
-/// Checks the settings against the data directory `dir`, and adds the findings to `out`.
+/// Checks the settings against the data directory `dir`, and adds the findings to `out`. `config` is
+/// what etch makes of the settings.
 pub fn look(
     settings: &Settings,
+    config: Option<&Config>,
     input: &Input,
     dir: &Path,
     targets: &[Target],
     out: &mut Vec<Finding>,
 ) {
     out.extend(daemon_args(settings, targets));
-    // The data directory may be set in a file that was not read, which has a finding of its own.
-    let is_unknown = settings.unit.has_other_files() && settings.find("data-dir").is_none();
-    if let Some(file) = settings.find("config-file").filter(|file| !file.is_key()) {
-        let what = format!("{} names the file {}, which was not checked", file.place(), file.value);
+    let other_file = settings.find("config-file").filter(|file| !file.is_key());
+    if let Some(file) = other_file {
+        let what =
+            format!("{} names the file {}, which needs its own check", file.place(), file.value);
         let finding = Finding::new("other-file", what, "give that file as --config-file");
         let effect = "takes all settings from that file";
         out.push(finding.on(targets, |_| Some((Severity::Warning, effect))));
-    } else if settings.is_given && !is_unknown && matches!(input, Input::Member { .. }) {
-        // Lossy: the path only serves to compare and to advise.
-        let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
-        out.push(data_dir(settings, &dir, targets));
     }
+    // The data directory may be set in a file that was not read, which has a finding of its own.
+    let is_unknown = settings.unit.has_other_files() && settings.find("data-dir").is_none();
+    if !settings.is_given || is_unknown || !matches!(input, Input::Member { .. }) {
+        return;
+    }
+    // Lossy: the path only serves to compare and to advise.
+    let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
+    let mut others = targets.to_vec();
+    let for_etch = config.filter(|_| targets.contains(&Target::Etch));
+    if let Some(why) = for_etch.and_then(|config| refusal(config, &dir)) {
+        let finding = Finding::new("data-dir", why, "correct the settings");
+        let effect = "refuses to create an empty cluster";
+        out.push(finding.on(&[Target::Etch], |_| Some((Severity::Error, effect))));
+        others.retain(|target| *target != Target::Etch);
+    }
+    if other_file.is_none() {
+        out.push(data_dir(settings, &dir, &others));
+    }
+}
+
+/// Returns the message with which etch refuses to create a cluster because of the data in `dir`.
+fn refusal(config: &Config, dir: &Path) -> Option<String> {
+    let disk = files::disk();
+    let mut start = Recovery::of_data_dir(Path::new(&config.data_dir));
+    start.meant_dirs = config.meant_data_dirs();
+    let creates = config.mode().is_member()
+        && config.initial_cluster_state != "existing"
+        && !is_same(&config.data_dir, dir)
+        && start.is_empty(disk.as_ref());
+    let checked =
+        creates.then(|| start.check_not_meant(disk.as_ref(), dir, &config.own_peer_urls()));
+    checked?.err().map(|why| why.to_string())
 }
 
 /// Reports the flags in `DAEMON_ARGS`, which can name the data directory. etch's service ignores
@@ -67,17 +102,7 @@ fn data_dir(settings: &Settings, dir: &Path, targets: &[Target]) -> Finding {
         let text = "starts empty or with other data, unless that path leads to this data";
         (!is_same(&setting.value, dir)).then_some((Severity::Warning, text))
     };
-    Finding::new("data-dir", what, action).on(targets, |target| {
-        beside(&setting.value, dir, target)
-            .or(effect.map(|(severity, text)| (severity, text.into())))
-    })
-}
-
-/// Returns the effect on etch of the data directory `path`, if `dir` is directly above or below it.
-fn beside(path: &str, dir: &Path, target: Target) -> Option<(Severity, String)> {
-    let is_beside = dir.parent() == Some(Path::new(path)) || Path::new(path).parent() == Some(dir);
-    let text = format!("refuses to create an empty cluster in {path}, beside this data");
-    (is_beside && target == Target::Etch).then_some((Severity::Error, text))
+    Finding::new("data-dir", what, action).on(targets, |_| effect)
 }
 
 /// Returns the effect of settings without a data directory, unless the default is `dir`.
@@ -90,12 +115,12 @@ fn without_setting(settings: &Settings, dir: &Path, target: Target) -> Option<(S
         // The same command line gives etch and etcd the same directory, wherever it is set.
         (Severity::Note, own_default.as_str(), "the default, unless a variable sets another")
     } else if target == Target::Etch {
-        (Severity::Warning, "/var/lib/etcd", "the default of its service")
+        (Severity::Warning, SERVICE_DIR, "the default of its service")
     } else {
         (Severity::Warning, "/var/lib/etcd/default", "the default of Debian's service")
     };
     let starts_empty = (severity, format!("starts empty in {default}, {origin}"));
-    beside(default, dir, target).or((!is_same(default, dir)).then_some(starts_empty))
+    (!is_same(default, dir)).then_some(starts_empty)
 }
 
 /// Returns whether `path` names the canonical directory `dir`. The server's working directory is
@@ -128,15 +153,14 @@ mod tests {
 
     #[test]
     fn settings_that_lead_to_another_directory_are_reported() {
-        use Severity::{Error, Note, Warning};
+        use Severity::{Note, Warning};
         use Target::{Etcd, Etch};
         for (text, dir, target, severity) in [
             ("ETCD_NAME=m1", "/var/lib/etcd", Etcd(5), Some(Warning)),
             ("# only comments", "/var/lib/etcd", Etcd(5), Some(Warning)),
             ("ETCD_NAME=m1", "/var/lib/etcd", Etch, None),
             ("ETCD_NAME=m1", "/var/lib/etcd/default", Etcd(5), None),
-            ("ETCD_NAME=m1", "/var/lib/etcd/default", Etch, Some(Error)),
-            ("ETCD_DATA_DIR=/srv/a/b", "/srv/a", Etch, Some(Error)),
+            ("ETCD_NAME=m1", "/var/lib/etcd/default", Etch, Some(Warning)),
             ("ETCD_DATA_DIR=/srv/b", "/srv/a", Etch, Some(Warning)),
             ("ETCD_DATA_DIR=/srv/a/", "/srv/a", Etcd(5), None),
             ("ETCD_DATA_DIR=/a", "/srv/a", Etcd(5), Some(Warning)),

@@ -137,10 +137,8 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
         if let Some((since, _, instead)) = GONE.iter().find(|(_, names, _)| names.contains(&name)) {
             let code = "removed-flag";
             let instead = key.map_or(instead, |(.., instead)| instead);
-            // etch still accepts the `experimental-` flags that etcd 3.7 removed.
-            let is_renamed = *since == 7 && name.starts_with("experimental-");
             out.push(unknown(setting, code, instead, targets, |target| {
-                target.minor() >= *since && !(is_renamed && target == Target::Etch)
+                target.minor() >= *since && !has_flag(target, name)
             }));
         }
         if SINCE_3_6.contains(&name) {
@@ -160,7 +158,8 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
             let what = format!("line {}: {} has the value {value}", setting.line, setting.shown());
             let finding = Finding::new("removed-value", what, *instead).on(targets, |target| {
                 let text = "does not start: the value is invalid";
-                (target.minor() >= *since).then_some((Severity::Error, text))
+                matches!(target, Target::Etcd(minor) if minor >= *since)
+                    .then_some((Severity::Error, text))
             });
             out.push(finding);
         }
@@ -172,7 +171,11 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
 }
 
 /// Returns `false` if the flag `name` was removed before this release of etcd, or added after it.
+/// For etch, the server's own table answers.
 pub fn has_flag(target: Target, name: &str) -> bool {
+    if target == Target::Etch {
+        return etch_config::unknown_flag(&[format!("--{name}")]).is_none();
+    }
     let is_gone =
         GONE.iter().any(|(since, names, _)| target.minor() >= *since && names.contains(&name));
     !is_gone && (target.minor() >= 6 || !SINCE_3_6.contains(&name))
@@ -215,10 +218,7 @@ fn dangerous(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     let rows = [
         (
             "force-new-cluster",
-            [
-                "removes all other members at each start",
-                "removes all other members, unless its previous start had this flag too",
-            ],
+            ["removes all other members at each start", "can remove all other members"],
             "remove it, unless the cluster has lost its majority and this member must continue alone",
         ),
         (

@@ -2,13 +2,13 @@
 //! a data directory or snapshot. `--repair` fixes some of them. Each group of checks has its own
 //! module.
 
-mod cert_demand;
 mod damage;
 mod data_dir;
 mod etch_only;
 mod facts;
 mod finding;
 mod flags;
+mod for_etch;
 pub mod log;
 mod members;
 mod repair;
@@ -169,10 +169,10 @@ impl Doctor<'_> {
         let targets = self.targets(data.map(|data| data.version.minor));
         let mut out = Vec::new();
         flags::look(&self.settings, &targets, &mut out);
-        cert_demand::look(&self.settings, &targets, &mut out);
+        let config = for_etch::look(&self.settings, &targets, &mut out);
         etch_only::look(&self.settings, &targets, &mut out);
         self.settings.unit.look(&targets, &mut out);
-        data_dir::look(&self.settings, input, self.path, &targets, &mut out);
+        data_dir::look(&self.settings, config.as_ref(), input, self.path, &targets, &mut out);
         match &opened {
             Ok((database, data)) => {
                 let checked = damage::look(input, database, &targets, &mut out);

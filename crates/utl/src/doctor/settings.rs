@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use anyhow::anyhow;
 use etch_cli::Failure;
+use etch_config::SettingsFile;
 use etch_config::yaml::{Key, Node, Value, scalar};
 use etch_gotext as go;
 
@@ -89,6 +90,8 @@ pub struct Settings {
     pub has_daemon_args: bool,
     /// The directives of systemd, if the file is a unit.
     pub unit: Unit,
+    /// The file, if the server reads it as it is: a configuration file or an environment file.
+    pub file: Option<SettingsFile>,
 }
 
 impl Settings {
@@ -102,36 +105,43 @@ impl Settings {
         }
         let bytes =
             fs::read(path).map_err(|e| failed(go::io_error("open", Path::new(path), &e)))?;
-        Self::parse_with(&bytes, &drop_ins(path)?).map_err(|why| failed(format!("{path}{why}")))
+        Self::parse_with(path, &bytes, &drop_ins(path)?)
+            .map_err(|why| failed(format!("{path}{why}")))
     }
 
     #[cfg(test)]
     pub fn parse(bytes: &[u8]) -> anyhow::Result<Self> {
-        Self::parse_with(bytes, &[])
+        Self::parse_with("file", bytes, &[])
     }
 
     /// Parses the contents of a file, which has `drop_ins` if it is a unit.
-    pub fn parse_with(bytes: &[u8], drop_ins: &[DropIn]) -> anyhow::Result<Self> {
+    pub fn parse_with(path: &str, bytes: &[u8], drop_ins: &[DropIn]) -> anyhow::Result<Self> {
+        let file = |is_environment| {
+            Some(SettingsFile { path: path.into(), bytes: bytes.into(), is_environment })
+        };
+        let lossy = String::from_utf8_lossy(bytes);
+        let has_daemon_args =
+            lossy.lines().any(|line| line.trim_start().starts_with("DAEMON_ARGS="));
+        let given = Self { is_given: true, has_daemon_args, ..Self::default() };
+        if let Some(list) = environment(&lossy) {
+            return Ok(Self { list, file: file(true), ..given });
+        }
         let place = |e: etch_config::yaml::Invalid| anyhow!(":{}: {}", e.line, e.why);
         let text = etch_config::yaml::decode(bytes).map_err(place)?;
         let root = etch_config::yaml::parse(&text).map_err(place);
         if let Ok(Value::Keys(keys)) = root.as_ref().map(|root| &root.value)
             && !keys.iter().any(|(key, _)| OTHERS.contains(&key.text.as_str()))
         {
-            return Ok(Self { list: flatten("", keys), is_given: true, ..Self::default() });
+            return Ok(Self { list: flatten("", keys), file: file(false), ..given });
         }
         let list = scan(&text);
-        let has_daemon_args =
-            text.lines().any(|line| line.trim_start().starts_with("DAEMON_ARGS="));
         let unit = Unit::parse(&text, drop_ins);
         match (
             list.is_empty() && unit == Unit::default(),
             root.map(|root| matches!(root.value, Value::Null)),
         ) {
             // An empty file is valid: it leaves all settings at their defaults.
-            (false, _) | (true, Ok(true)) => {
-                Ok(Self { list, is_given: true, has_daemon_args, unit })
-            }
+            (false, _) | (true, Ok(true)) => Ok(Self { list, unit, ..given }),
             (true, Err(why)) => Err(why),
             (true, Ok(false)) => Err(anyhow!(": the file has no setting of etcd")),
         }
@@ -157,6 +167,28 @@ impl Settings {
     pub fn size(&self, name: &str) -> Option<i64> {
         scalar::size(self.get(name)?)?.try_into().ok()
     }
+}
+
+/// Returns the settings of an environment file, with the flags in variables such as `DAEMON_ARGS`.
+/// Returns `None` for a script, the lines of a unit, or another format.
+fn environment(text: &str) -> Option<Vec<Setting>> {
+    let contents = etch_config::parse_env_file(text.as_bytes());
+    if contents.is_other_format() || text.starts_with("#!") {
+        return None;
+    }
+    let mut list = Vec::new();
+    for assignment in contents.assignments {
+        let (line, value) = (assignment.line, assignment.value);
+        match assignment.name.strip_prefix("ETCD_") {
+            _ if ["ExecStart", "Environment"].contains(&assignment.name.as_str()) => return None,
+            Some(name) if !value.starts_with("--") => {
+                let name = name.to_lowercase().replace('_', "-");
+                list.push(Setting { name, value, line, form: Form::Variable });
+            }
+            _ => list.extend(scan(&value).into_iter().map(|flag| Setting { line, ..flag })),
+        }
+    }
+    Some(list)
 }
 
 /// Returns a setting for each key, including the keys of nested sections.
