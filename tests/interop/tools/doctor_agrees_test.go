@@ -225,5 +225,11 @@ func TestDoctorCheckAndStartAgree(t *testing.T) {
 		} {
 			c.run(t, s, "http")
 		}
+		for _, secret := range []string{"ETCD_DISCOVERY_PASSWORD=--s3cret", "TOKEN=-s3cret", "ETCD_MAX_WALS=1 ETCD_DISCOVERY_PASSWORD=s3cret"} {
+			s.Env = []string{"ETCD_DATA_DIR=" + s.Dir, secret}
+			if doctor, _ := judged(t, s, s.Dir); strings.Contains(doctor.out, "s3cret") {
+				t.Errorf("doctor prints a password:\n%s", doctor.out)
+			}
+		}
 	})
 }

@@ -1,5 +1,7 @@
 //! Lets the server's own code judge the settings for the target etch.
 
+use std::collections::BTreeSet;
+
 use etch_config::{Config, Consequence};
 use etch_state::version::ETCD;
 
@@ -49,9 +51,10 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) -> 
         }));
     }
     if !given.unchecked.is_empty() {
-        let what = format!("these settings were not checked: {}", given.unchecked.join(", "));
+        let lines: Vec<String> = given.unchecked.iter().map(usize::to_string).collect();
+        let what = format!("these lines were not checked completely: {}", lines.join(", "));
         let action = "run `etch --check-config` with the settings that the server gets";
-        let effect = "does not have these flags, or gets their values from variables";
+        let effect = "does not have a flag of these lines, or gets its value from a variable";
         out.push(
             Finding::new("unchecked-settings", what, action)
                 .on(targets, |target| (target == Target::Etch).then_some((Severity::Note, effect))),
@@ -65,8 +68,9 @@ pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) -> 
 struct Given {
     args: Vec<String>,
     env: Vec<(String, String)>,
-    /// The places of the settings that are left out, or have a placeholder.
-    unchecked: Vec<String>,
+    /// The lines of the settings that are left out, or have a placeholder. Their names are not shown,
+    /// because a password that begins with a dash looks like a flag.
+    unchecked: BTreeSet<usize>,
     /// Whether the file shows all settings of the server, and only those.
     is_certain: bool,
 }
@@ -84,7 +88,7 @@ impl Given {
                     // A flag that etcd has removed has its own finding. Other flags may belong to
                     // other programs.
                     if flags::has_flag(Target::Etcd(ETCD.minor), &setting.name) {
-                        given.unchecked.push(setting.place());
+                        given.unchecked.insert(setting.line);
                     }
                 }
                 Form::Flag => given.add(setting, settings),
@@ -106,7 +110,7 @@ impl Given {
         self.is_certain &= !is_missing && !settings.list.iter().any(is_twin);
         if value.contains(['$', '%']) {
             self.is_certain = false;
-            self.unchecked.push(setting.place());
+            self.unchecked.insert(setting.line);
             value = match (name.ends_with("-urls"), value.contains("https:")) {
                 (true, true) => format!("https://{PLACEHOLDER}:1"),
                 (true, false) => format!("http://{PLACEHOLDER}:1"),
