@@ -5,6 +5,7 @@ package packaging
 
 import (
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -16,6 +17,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"etch.test/interop/harness"
 )
@@ -96,6 +100,11 @@ func TestGuides(t *testing.T) {
 			})
 		})
 	}
+	t.Run("resolver", func(t *testing.T) {
+		t.Parallel()
+		server, client := harness.Etch(t)
+		checkResolverGuide(&guideRun{t: t, server: server, client: client, command: goCommand("resolver", fmt.Sprint(server.Port))})
+	})
 	for _, client := range harness.PlusNightly(nil, javaClient, nodeClient) {
 		t.Run(client.language, func(t *testing.T) {
 			t.Parallel()
@@ -147,26 +156,65 @@ func checkWatchGuide(g *guideRun) {
 			return nil
 		})
 	}
-	whileDisconnected := func(change func()) {
-		harness.Fine(t, g.process.Process.Signal(syscall.SIGSTOP))
-		g.server.Restart(t, syscall.SIGKILL)
-		g.client = harness.NewClient(t, g.server)
-		change()
-		harness.Fine(t, g.process.Process.Signal(syscall.SIGCONT))
-	}
 	replace("none", "a")
 	g.start()
 	awaitCopy("a")
 	replace("a", "b")
 	awaitCopy("b")
-	whileDisconnected(func() { replace("b", "c") })
+	g.whileDisconnected(func() { replace("b", "c") })
 	awaitCopy("c")
-	whileDisconnected(func() { harness.OK[*clientv3.CompactResponse](t)(g.client.Compact(ctx, replace("c", "d"))) })
+	g.whileDisconnected(func() { harness.OK[*clientv3.CompactResponse](t)(g.client.Compact(ctx, replace("c", "d"))) })
 	awaitCopy("d")
 }
 
+// resolverCalls follows the example of a resolver. It calls the service, and prints which instance has answered.
+const resolverCalls = `for ; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
+	var instance peer.Peer
+	if _, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.Peer(&instance)); err == nil {
+		fmt.Println(instance.Addr)
+	}
+}
+`
+
+// checkResolverGuide replaces the only instance of a service while the example watches, and before a compaction that it
+// misses. The replaced instances keep running, so only the list can lead the calls away from them.
+func checkResolverGuide(g *guideRun) {
+	t, ctx := g.t, g.t.Context()
+	const service = "shop/services/cart"
+	var address string
+	replaceInstance := func() {
+		listener := harness.OK[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
+		instance := grpc.NewServer()
+		healthpb.RegisterHealthServer(instance, health.NewServer())
+		go instance.Serve(listener)
+		t.Cleanup(instance.Stop)
+		address = listener.Addr().String()
+		harness.OK[*clientv3.DeleteResponse](t)(g.client.Delete(ctx, service+"/", clientv3.WithPrefix()))
+		manager := harness.OK[endpoints.Manager](t)(endpoints.NewManager(g.client, service))
+		harness.Fine(t, manager.AddEndpoint(ctx, service+"/"+address, endpoints.Endpoint{Addr: address}))
+	}
+	awaitCalls := func() {
+		harness.Until(t, "all calls go to "+address, func() error {
+			if output := g.output.String(); !strings.HasSuffix(output, strings.Repeat(address+"\n", 5)) {
+				return fmt.Errorf("the last calls went to:\n%s", output[max(0, len(output)-100):])
+			}
+			return nil
+		})
+	}
+	replaceInstance()
+	g.start()
+	awaitCalls()
+	replaceInstance()
+	awaitCalls()
+	g.whileDisconnected(func() {
+		replaceInstance()
+		harness.OK[*clientv3.CompactResponse](t)(g.client.Compact(ctx, g.get(service).Header.Revision))
+	})
+	awaitCalls()
+}
+
 // guideExamples returns the code of the guides in one language by page. connecting.md has "local" and "secure".
-// "secure-PAGE" is the example of a page after the connection to the secure cluster.
+// service-discovery.md also has "resolver" in Go. "secure-PAGE" is the example of a page after the connection to the secure cluster.
 func guideExamples(t *testing.T, language string) map[string]string {
 	block := regexp.MustCompile("(?ms)^```" + language + "\n(.*?)^```$")
 	examples := map[string]string{}
@@ -175,6 +223,8 @@ func guideExamples(t *testing.T, language string) map[string]string {
 		var names []string
 		if page == "connecting" {
 			names = []string{"local", "secure"}
+		} else if page == "service-discovery" && language == "go" {
+			names = []string{page, "resolver"}
 		} else if hasExample(page, language) {
 			names = []string{page}
 		}
@@ -202,6 +252,7 @@ const goExamplesProgram = `package main
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"log"
 	"os"
@@ -212,6 +263,12 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/resolver/manual"
 )
 
 func main() {
@@ -232,6 +289,7 @@ func run(ctx context.Context, name, port string) error {
 // buildGoExamples builds one program with all examples, against the client of this module.
 func buildGoExamples(t *testing.T) exampleCommand {
 	examples := guideExamples(t, "go")
+	examples["resolver"] += resolverCalls
 	var cases strings.Builder
 	for name, code := range examples {
 		fmt.Fprintf(&cases, "case %q:\n%s_, readErr := cli.Get(ctx, \"shop/greeting\")\nreturn readErr\n", name, code)
@@ -281,6 +339,15 @@ func (g *guideRun) start() {
 	go func() { ended <- process.Wait() }()
 	g.t.Cleanup(func() { g.t.Logf("%s has printed:\n%s%s", g.command, output, errors) })
 	g.process, g.output, g.ended = process, output, ended
+}
+
+// whileDisconnected makes a change that the example cannot see until it has connected again.
+func (g *guideRun) whileDisconnected(change func()) {
+	harness.Fine(g.t, g.process.Process.Signal(syscall.SIGSTOP))
+	g.server.Restart(g.t, syscall.SIGKILL)
+	g.client = harness.NewClient(g.t, g.server)
+	change()
+	harness.Fine(g.t, g.process.Process.Signal(syscall.SIGCONT))
 }
 
 // startBehindHolder starts the example while another client has the lock or leads, and then makes way for the example.
