@@ -28,6 +28,7 @@ var manual = []walk{
 	{parts: []string{"docs/getting-started/demo.md"}},
 	{parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/clusters.md#status",
+		"docs/operators/clusters.md#change-the-password-of-root",
 		"docs/operators/clusters.md#repair", "docs/operators/clusters.md#grow-and-shrink", "docs/operators/restore.md#recover-from-a-lost-quorum",
 		"docs/operators/restore.md#restore-a-snapshot",
 	}},
