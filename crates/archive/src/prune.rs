@@ -9,15 +9,14 @@ use bytes::Bytes;
 use etch_mutant::mutant;
 
 use crate::ages::Ages;
-use crate::catalog::PAGE;
+use crate::catalog::{BaseNames, PAGE};
 use crate::format::DELETED;
 use crate::log_start::{final_floor, is_final};
 use crate::{
     Archive, Base, Error, Findings, Member, Range, Settings, Step, Timeline, Trial, Watcher,
 };
 
-/// An uploaded database without a manifest is the leftover of a failed upload. It is deleted only
-/// once it is this old by the wall clock.
+/// How old the database of a failed upload must be, by the wall clock, before it is deleted.
 const ORPHAN_AGE_MS: u64 = 86_400_000;
 /// How long this member must also have known of a database without a manifest before deleting it.
 const ORPHAN_KNOWN_MS: u64 = 3_000_000;
@@ -131,7 +130,7 @@ impl Pruning<'_> {
                 deleted += self.prune_history(range, &KeptBases { first, verified, starts })?;
                 deleted += self.prune_trials(range, first, &trials, passed)?;
             }
-            deleted += self.prune_orphans(timeline)?;
+            deleted += self.prune_orphans(timeline, child.is_none())?;
             child = Some(timeline);
         }
         Ok(deleted)
@@ -231,18 +230,39 @@ impl Pruning<'_> {
         self.archive.delete(old.map(|trial| timeline.trial(trial.sequence)).collect())
     }
 
-    fn prune_orphans(&mut self, timeline: &Timeline) -> Result<usize, Error> {
-        let mut names = self.archive.base_names(timeline)?;
-        names.databases.retain(|base| {
-            names.complete.binary_search(base).is_err()
-                && self.ages.of_orphan(*base, self.member.now_ms()) >= ORPHAN_KNOWN_MS
-                && base.time_ms.abs_diff(self.member.unix_ms()) > ORPHAN_AGE_MS
-        });
+    fn prune_orphans(&mut self, timeline: &Timeline, is_current: bool) -> Result<usize, Error> {
+        let names = self.archive.base_names(timeline)?;
+        let now = (self.member.now_ms(), self.member.unix_ms());
+        let orphans = find_orphans(&names, is_current, self.ages, now);
         let deleted =
-            self.archive.delete(names.databases.iter().map(|b| timeline.database(b)).collect())?;
-        names.databases.iter().for_each(|base| self.ages.forget(base));
+            self.archive.delete(orphans.iter().map(|b| timeline.database(b)).collect())?;
+        orphans.iter().for_each(|base| self.ages.forget(base));
         Ok(deleted)
     }
+}
+
+/// Returns the bases whose upload has failed long ago. `is_current` is false for an ancestor
+/// timeline, in which no member completes a base.
+fn find_orphans(
+    names: &BaseNames,
+    is_current: bool,
+    ages: &mut Ages,
+    (now_ms, unix_ms): (u64, u64),
+) -> Vec<Base> {
+    // No age shows that a member has given up a base, because a full store can refuse the manifest
+    // for days. But a member takes one base at a time, and a base before the pruning marker is
+    // beyond the retention period.
+    let may_be_pending = |base: &Base| {
+        let is_later = |next: &Base| next.member == base.member && next > base;
+        is_current && Some(*base) > names.floor() && !names.databases.iter().any(is_later)
+    };
+    let is_orphan = |base: &Base| {
+        names.complete.binary_search(base).is_err()
+            && ages.of_orphan(*base, now_ms) >= ORPHAN_KNOWN_MS
+            && base.time_ms.abs_diff(unix_ms) > ORPHAN_AGE_MS
+            && !may_be_pending(base)
+    };
+    names.databases.iter().copied().filter(is_orphan).collect()
 }
 
 impl Archive {
@@ -309,5 +329,26 @@ mod tests {
         };
         assert_eq!(deleted(0), [4, 2], "all later bases are suspect");
         assert_eq!(deleted(4), [4, 3, 2]);
+    }
+
+    #[test]
+    fn a_base_that_waits_for_its_manifest_is_no_orphan_at_any_age() {
+        let databases = [(1, 9), (2, 1), (3, 1), (4, 2), (5, 1)].map(|(index, member)| Base {
+            index,
+            time_ms: 0,
+            revision: 1,
+            member,
+        });
+        let floors = vec![databases[1]];
+        let names = BaseNames { complete: floors.clone(), databases: databases.into(), floors };
+        let mut ages = Ages::default();
+        let mut deleted = |is_current, days: u64| {
+            let now_ms = days * ORPHAN_AGE_MS;
+            let orphans = find_orphans(&names, is_current, &mut ages, (now_ms, now_ms));
+            Vec::from_iter(orphans.iter().map(|base| base.index))
+        };
+        assert!(deleted(true, 0).is_empty());
+        assert_eq!(deleted(true, 400), [1, 3], "4 and 5 are the last bases of their members");
+        assert_eq!(deleted(false, 400), [1, 3, 4, 5]);
     }
 }
