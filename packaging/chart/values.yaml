@@ -46,7 +46,7 @@ init:
   # The restored cluster replaces members at other addresses, such as a release with another name, and may write to
   # their archive. For a practice restore, set archive.readOnly instead.
   confirmMove: false
-  # Begin without data, although the archive has some.
+  # Begin without data, although the archive has some. The cluster then has no backup until archive.url is new.
   empty: false
   # For the pods of all Jobs. They also get podLabels and podAnnotations.
   podLabels: {}

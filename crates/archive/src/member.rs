@@ -82,6 +82,9 @@ pub trait Member {
     fn propose_noop(&self);
     /// Returns whether this is the only member of the cluster.
     fn is_alone(&self) -> bool;
+    /// Returns an error if the member must not begin to upload, for example because it runs on a copy
+    /// of another member's data. `is_foreign` says that the archive has only other clusters' data.
+    fn check_may_upload(&self, is_foreign: bool) -> anyhow::Result<()>;
     /// Returns an error if the member's data is damaged or differs from the other members' data.
     fn check_data(&self) -> anyhow::Result<()>;
     /// Returns whether the member's data was damaged at any time since the last call.
@@ -277,7 +280,7 @@ impl Shared {
     }
 
     /// Records why the member cannot upload. `None` ends an outage.
-    pub fn set_error(&self, error: Option<Error>, now_ms: u64) {
+    pub(crate) fn set_error(&self, error: Option<Error>, now_ms: u64) {
         let outage = &mut self.lock().outage;
         let since_ms = outage.as_ref().map_or(now_ms, |outage| outage.since_ms);
         *outage = error.map(|error| Outage { since_ms, error });

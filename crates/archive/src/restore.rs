@@ -57,6 +57,7 @@ impl Archive {
         let mut batch = Batch::new();
         offline::clear(&database, Bucket::Alarm, &mut batch).map_err(&local)?;
         Origin::write(target.origin, &mut batch);
+        offline::record_voters(&database, &mut batch);
         let raised = raise_at_ms.map(|unix_ms| {
             raise_revision(&database, Cause::Restore(None), target.highest, unix_ms, &mut batch)
         });

@@ -1,4 +1,4 @@
-//! Tests of what listings and fetches cost a bucket with versioning.
+//! Tests of listings and fetches, and of what they cost a bucket with versioning.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use serde_json::{from_value, json};
 use crate::format::Fingerprint;
 use crate::log_start::final_floor;
 use crate::segments::Segments;
-use crate::{Archive, Base, Codec, Listed, Mark, Store, Timeline};
+use crate::{Archive, Base, Codec, Listed, Mark, Store, Timeline, Timelines};
 
 /// The number of entries in each segment of [`aged`].
 const ENTRIES: u64 = 10_000;
@@ -195,4 +195,23 @@ fn foreign_objects_are_neither_timelines_nor_trials() {
     assert_eq!((timelines.last, timelines.problems().count()), (1, 0));
     assert!(archive.trials(&timeline).unwrap().is_empty());
     assert_eq!(bucket.borrow().fetches, [1, 0]);
+}
+
+#[test]
+fn an_archive_is_foreign_if_only_other_clusters_have_data_in_it() {
+    let (_, _, timeline) = empty();
+    for (why, clusters, deleted, is_foreign) in [
+        ("it is empty", &[][..], None, false),
+        ("it has another cluster", &[2], None, true),
+        ("it has both clusters", &[1, 2], None, false),
+        ("our timeline is deleted", &[1, 2], Some(1), true),
+        ("their timeline is deleted", &[2], Some(1), false),
+        ("the cluster of its timeline is unknown", &[0], None, false),
+    ] {
+        let of = |(number, &cluster)| Timeline { number, cluster, ..timeline.clone() };
+        let all = (1..).zip(clusters).map(of).collect();
+        let timelines =
+            Timelines { all, deleted: deleted.into_iter().collect(), ..Timelines::default() };
+        assert_eq!(timelines.are_foreign(1), is_foreign, "{why}");
+    }
 }

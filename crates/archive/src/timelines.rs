@@ -47,6 +47,12 @@ impl Timelines {
         self.iter().next().is_none() && self.problems().next().is_none()
     }
 
+    /// Returns whether the archive has the data of other clusters, and none of `cluster`. A recovered
+    /// description can lack its cluster, and may then be anyone's.
+    pub(crate) fn are_foreign(&self, cluster: u64) -> bool {
+        self.iter().any(|it| it.cluster != 0) && self.iter().all(|it| it.cluster != cluster)
+    }
+
     /// A timeline and its ancestors, deleted ones included.
     pub(crate) fn lineage<'t>(&'t self, of: &'t Timeline) -> impl Iterator<Item = &'t Timeline> {
         std::iter::successors(Some(of), |child| {

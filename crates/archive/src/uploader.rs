@@ -129,6 +129,8 @@ impl Uploader {
             self.set_current(None);
             return Err(Error::Local("this member was outvoted, and uploads nothing".into()));
         }
+        // This check sends no request to the store, so it is repeated without a growing pause.
+        self.check_may_upload(member, false).inspect_err(|_| self.backoff_ms = 0)?;
         let now = member.now_ms();
         let idle = self.settings.interval_ms.min(PAUSE_MAX_MS);
         let due = self.due_ms().map(|due| if is_last { now } else { due });
@@ -169,6 +171,14 @@ impl Uploader {
         let Some((timeline, end)) = self.shared.lock().current.clone() else { return Ok(idle) };
         self.upload(member, &timeline, &end, is_last)?;
         Ok(self.due_ms().map_or(idle, |due| idle.min(due.saturating_sub(member.now_ms()))))
+    }
+
+    /// Calls [`Member::check_may_upload`], unless the member has already found its timeline.
+    fn check_may_upload(&self, member: &dyn Member, is_foreign: bool) -> Result<(), Error> {
+        match self.known.continued {
+            Some(_) => Ok(()),
+            None => member.check_may_upload(is_foreign).map_err(|e| Error::Refused(e.to_string())),
+        }
     }
 
     /// Returns whether this standby member must take over uploading. `before` is the archived index

@@ -16,7 +16,7 @@ use prost::Message as _;
 
 use crate::auth::changes_auth;
 pub use crate::auth::enable_root;
-use crate::members::{Member, Members, cluster_id, key_of};
+use crate::members::{Member, Members, key_of};
 use crate::meta::{
     CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json, damaged, number,
 };
@@ -45,24 +45,27 @@ pub fn new_cluster(
     Ok(batch)
 }
 
-/// The key in the bucket `meta` with the ID of a cluster that was restored at other addresses. etcd ignores the row.
-const MOVED: &[u8] = b"etchMoved";
+/// The key of the [`former_voters`] in the bucket `meta`. etcd ignores the row.
+const FORMER_VOTERS: &[u8] = b"etchFormerVoters";
 
-/// Records a restore for `members`, unless one of them has a peer URL of a voter in the data.
-pub fn record_move(snapshot: &Snapshot, members: &[Member], batch: &mut Batch) {
-    // Lossy: a table that cannot be read is no evidence of a move, and the restore replaces it.
-    let Ok(old) = Members::load(snapshot) else { return };
-    // Learners do not count, because an observer may have run on the machine for the practice.
-    let old: Vec<&String> =
-        old.iter().filter(|m| !m.is_learner).flat_map(|m| &m.peer_urls).collect();
-    if !old.is_empty() && !members.iter().flat_map(|m| &m.peer_urls).any(|url| old.contains(&url)) {
-        batch.put(Bucket::Meta, MOVED, Bytes::copy_from_slice(&cluster_id(members).to_be_bytes()));
-    }
+/// Returns the peer URLs of the voters. A restore at one of these URLs replaces their cluster.
+/// Learners do not count, because an observer may have run on the machine for a practice restore.
+pub fn voter_urls(snapshot: &Snapshot) -> io::Result<Vec<String>> {
+    let members = Members::load(snapshot)?;
+    Ok(members.iter().filter(|m| !m.is_learner).flat_map(|m| m.peer_urls.clone()).collect())
 }
 
-/// Whether `cluster` was created by a restore that [`record_move`] has recorded.
-pub fn was_moved(snapshot: &Snapshot, cluster: u64) -> io::Result<bool> {
-    Ok(snapshot.get(Bucket::Meta, MOVED)?.is_some_and(|id| id == cluster.to_be_bytes()))
+/// Records the [`voter_urls`] of data that is being restored, since a restore replaces the members.
+pub fn record_voters(snapshot: &Snapshot, batch: &mut Batch) {
+    // Lossy: a damaged member table must not prevent the restore that replaces it.
+    let urls = voter_urls(snapshot).unwrap_or_default();
+    batch.put(Bucket::Meta, FORMER_VOTERS, serde_json::to_vec(&urls).expect("plain data").into());
+}
+
+/// Returns the peer URLs that [`record_voters`] has recorded last.
+pub fn former_voters(snapshot: &Snapshot) -> io::Result<Vec<String>> {
+    let row = snapshot.get(Bucket::Meta, FORMER_VOTERS)?.unwrap_or(b"[]");
+    serde_json::from_slice(row).map_err(|why| damaged(format!("`etchFormerVoters`: {why}")))
 }
 
 /// Raises the revision by `amount` and marks everything before as compacted, so that no revision is

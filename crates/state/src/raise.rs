@@ -65,6 +65,10 @@ pub struct Restore {
     pub source: String,
     /// After the restore of a snapshot file: the URL of the archive that the new cluster writes to.
     pub archive_url: Option<String>,
+    /// Whether the new cluster replaces the old one, and so may write to its archive: the restore was
+    /// at the old addresses, or the operator has confirmed the move.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_successor: bool,
 }
 
 /// The last restore or recovery that the data has been through. The default value means none.

@@ -290,7 +290,7 @@ impl Restore {
         log::info("utl/restore.rs", "Trimming membership information from the backend...", &[]);
         let mut batch = self.new_directory().rewrite(&snapshot)?;
         if self.has_own_name {
-            offline::record_move(&snapshot, &self.members, &mut batch);
+            offline::record_voters(&snapshot, &mut batch);
         }
         match self.bump_revision {
             Some(0) => {}

@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -109,6 +110,16 @@ func (a Archive) StartServer(t testing.TB, flags ...string) *Server {
 	t.Helper()
 	s := NewServer(t, "etch", append([]string{"--archive-interval=50ms"}, flags...)...)
 	s.Env = a.Variables()
+	s.Start(t)
+	return s
+}
+
+// AttachServer is like StartServer, but the member creates its cluster before it gets the archive, which may have data.
+func (a Archive) AttachServer(t testing.TB, flags ...string) *Server {
+	t.Helper()
+	s := StartServer(t, "etch")
+	s.Stop(t, syscall.SIGTERM)
+	s.Env, s.Args = a.Variables(), append([]string{"--archive-interval=50ms"}, flags...)
 	s.Start(t)
 	return s
 }

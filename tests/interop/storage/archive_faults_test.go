@@ -277,9 +277,7 @@ func TestArchiveBadInput(t *testing.T) {
 	intact.Refuses(t, "restore latest --output "+intact.Key, "exists")
 
 	// A member with a mistyped key must not begin a backup that the right key cannot read.
-	s := harness.NewServer(t, "etch")
-	s.Env = harness.Archive{URL: intact.URL, Key: harness.NewArchiveKey(t)}.Variables()
-	s.Start(t)
+	s := harness.Archive{URL: intact.URL, Key: harness.NewArchiveKey(t)}.AttachServer(t)
 	harness.Logs(t, s.Log, "it is the wrong key")
 	if timelines := intact.Objects(t, "timelines/*"); len(timelines) != 1 {
 		t.Errorf("timelines: %v", timelines)

@@ -88,7 +88,8 @@ func archivePractice(t *testing.T, a harness.Archive) {
 	harness.Logs(t, s.Log, "makes no backup")
 }
 
-// archiveLeftoverPractice: a practice cluster that later starts with write access does not replace the newer data.
+// archiveLeftoverPractice: a practice cluster that later starts with write access does not replace the newer data,
+// even if it may upload.
 func archiveLeftoverPractice(t *testing.T, a harness.Archive) {
 	original := a.StartServer(t)
 	client := harness.NewClient(t, original)
@@ -98,7 +99,7 @@ func archiveLeftoverPractice(t *testing.T, a harness.Archive) {
 	practice := c.Members[0]
 	practice.Env = append(a.Variables(), "ETCD_ARCHIVE_READ_ONLY=true")
 	c.Launch(t, 0)
-	c.Found(t, "--from-archive")
+	c.Found(t, "--from-archive", "--confirm-move")
 	practice.Stop(t, syscall.SIGTERM)
 
 	a.Reaches(t, harness.PutAll(t, client, "a=new"))
@@ -134,8 +135,13 @@ func archiveInRecoveryPlan(t *testing.T, a harness.Archive) {
 	c.Launch(t, 2)
 	peer := "--peer-url=" + c.Peers[2]
 	plan := harness.ClusterPrints(t, c, 1, "The archive has writes that", "recover", peer)
-	a.StartServer(t)
+	// A restore at another site begins a newer timeline.
+	restored := harness.NewAutoCluster(t, 1)
+	restored.Members[0].Env = a.Variables()
+	restored.Launch(t, 0)
+	restored.Found(t, "--from-archive", "--confirm-move")
 	a.Await(t, "a newer timeline", func(l harness.ArchivedTimeline) bool { return l.Timeline == 2 })
+	restored.Members[0].Stop(t, syscall.SIGKILL)
 	harness.ClusterPrints(t, c, 1, "may have more", "recover", peer)
 	front.serve(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) })
 	code := regexp.MustCompile(`--confirm (\w+)`).FindStringSubmatch(plan)[1]

@@ -261,7 +261,7 @@ func archiveLargeBase(t *testing.T, a harness.Archive) {
 func archiveTwoClusters(t *testing.T, a harness.Archive) {
 	one := harness.NewClient(t, a.StartServer(t))
 	a.Reaches(t, harness.PutAll(t, one, "a=1", "who=one"))
-	second := a.StartServer(t, "--archive-retention=1s", "--archive-base-interval=1s")
+	second := a.AttachServer(t, "--archive-retention=1s", "--archive-base-interval=1s")
 	revision := harness.PutAll(t, harness.NewClient(t, second), "who=two")
 	a.Await(t, "a second timeline", func(l harness.ArchivedTimeline) bool { return l.Reason == "other-cluster" && l.To.Revision == revision })
 	harness.MetricIs(t, second, "etch_archive_foreign_timelines", "1")

@@ -178,7 +178,8 @@ impl Uploader {
         if let Some(number) = self.known.vanished().filter(|_| before.is_none()) {
             member.note(Note::Lost(&format!("timeline {number} has vanished")));
         }
-        Ok(())
+        let is_foreign = self.known.timelines.are_foreign(self.settings.identity.cluster);
+        self.check_may_upload(member, is_foreign)
     }
 
     /// Commits a no-op entry if a copy of this cluster has been restored from the end of its
@@ -317,18 +318,7 @@ impl Uploader {
         let Some(database) = member.linearize().then(|| member.database()).flatten() else {
             return Ok(());
         };
-        let local = |why: std::io::Error| Error::Local(why.to_string());
-        let origin = Origin::read(&database).map_err(local)?;
-        let (timelines, cluster) = (&self.known.timelines, self.settings.identity.cluster);
-        let is_foreign =
-            !timelines.is_empty() && timelines.all.iter().all(|it| it.cluster != cluster);
-        if is_foreign && etch_state::offline::was_moved(&database, cluster).map_err(local)? {
-            return Err(Error::Refused(
-                "the data was restored at other addresses, and would become the latest backup of another cluster. For \
-                 a practice restore, set --archive-read-only. After a move, give the members a new --archive-url"
-                    .into(),
-            ));
-        }
+        let origin = Origin::read(&database).map_err(|why| Error::Local(why.to_string()))?;
         drop(database);
         let position = member.position();
         let start =

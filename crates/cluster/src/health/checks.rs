@@ -228,4 +228,6 @@ pub struct Archive {
     pub is_multi_writer: bool,
     /// Why the member cannot upload segments, or could not take over from the member that does.
     pub error: Option<String>,
+    /// Whether `error` is a refusal, which names the next step and lasts until the operator acts.
+    pub is_refused: bool,
 }

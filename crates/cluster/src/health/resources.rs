@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Certificate, Judgment, Level, View};
+use super::{Archive, Certificate, Judgment, Level, View};
 use crate::{Mode, enumerate};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -137,10 +137,15 @@ fn archiving_members(view: &View<'_>, out: &mut Judgment) {
     });
     for (url, mode, vitals) in members() {
         let name = view.name(url);
-        if let Some(error) = vitals.archive.as_ref().and_then(|archive| archive.error.as_ref()) {
-            out.add(Level::Warning, format!("the member cannot archive: {error}")).about(&name).advise(
-                "If this lasts, check the store, and this member's credentials and archive key.",
-            );
+        if let Some(Archive { error: Some(error), is_refused, .. }) = &vitals.archive {
+            let text = format!("the member cannot archive: {error}");
+            if *is_refused {
+                out.problem(text).about(&name);
+            } else {
+                out.add(Level::Warning, text).about(&name).advise(
+                    "If this lasts, check the store, and this member's credentials and archive key.",
+                );
+            }
         } else if vitals.archive.is_none() && is_expected && mode != Mode::Observer {
             out.add(Level::Warning, "the member does not write to the archive, but other members do")
                 .about(&name)

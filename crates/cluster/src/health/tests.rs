@@ -320,11 +320,13 @@ fn a_member_without_the_archive_of_the_others_is_named() {
 
 #[test]
 fn a_member_that_cannot_archive_is_named_although_another_uploads() {
-    let survey = with_all(|status| {
-        let error = (status.name == "c").then(|| "403".to_owned());
-        vitals(status).archive = Some(Archive { error, ..Archive::default() });
-    });
-    expect(true, "c: the member cannot archive: 403", survey);
+    for is_refused in [false, true] {
+        let survey = with_all(|status| {
+            let error = (status.name == "c").then(|| "why".to_owned());
+            vitals(status).archive = Some(Archive { error, is_refused, ..Archive::default() });
+        });
+        expect(!is_refused, "c: the member cannot archive: why", survey);
+    }
 }
 
 #[test]

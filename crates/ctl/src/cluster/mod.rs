@@ -33,7 +33,7 @@ pub fn command() -> Command {
                 Flag::text("snapshot", "", "start with the data of this snapshot file"),
                 Flag::text("from-archive", "", "start with the data of the members' archive, at the latest moment or at that of --from-archive=MOMENT").bare("latest"),
                 Flag::uint32("timeline", 0, "the timeline of --from-archive, if the archive has several histories"),
-                Flag::switch("empty", "start without data, although the members' archive has some or cannot be read"),
+                Flag::switch("empty", "start without data, although the members' archive has some or cannot be read; the cluster uploads nothing beside that data"),
                 Flag::switch("confirm-move", "confirm that the restored cluster replaces members at other addresses, and may write to their archive"),
                 Flag::switch("enable-auth", "start with authentication on; root gets the password in the first member's --auto-join-password-file (default: on for an empty cluster whose members have that file)"),
                 Flag::text("unless-exists", "", "create no cluster if this file exists; the file records that there was a cluster before"),

@@ -115,7 +115,10 @@ impl Demo {
         self.cluster(&["init", "--from-archive", &auth, WAIT_TIMEOUT]).or_else(|why| {
             // The archive has no base snapshot during the first seconds of the demo.
             say(&format!("{why}\nCreating a new cluster instead ..."))?;
-            let output = self.cluster(&["init", "--empty", &auth, WAIT_TIMEOUT])?;
+            // A new cluster would upload nothing beside the old timeline.
+            let archive = self.dir.path().join("archive");
+            fs::remove_dir_all(&archive).and_then(|()| fs::create_dir(&archive))?;
+            let output = self.cluster(&["init", &auth, WAIT_TIMEOUT])?;
             self.put_keys().map(|()| output)
         })
     }

@@ -34,6 +34,8 @@ pub struct SnapshotFile {
     pub source: String,
     /// See [`Restore::archive_url`].
     pub archive_url: Option<String>,
+    /// See [`Restore::is_successor`].
+    pub is_successor: bool,
 }
 
 impl Recovery {
@@ -114,6 +116,7 @@ impl Recovery {
                 cluster: cluster_id(new.members),
                 source: file.source.clone(),
                 archive_url: file.archive_url.clone(),
+                is_successor: file.is_successor,
             }));
             raise_revision(&database, cause, file.highest_archived, file.unix_ms, &mut batch)?;
         }

@@ -1,6 +1,7 @@
 //! The threads of continuous backup, which run the logic of `etch_archive`. They read the member's
 //! files and block on the object store. Client requests never wait for them.
 
+pub mod guard;
 mod source;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +17,7 @@ use etch_archive_store::{Access, Cancel};
 use etch_cluster::health;
 use etch_config::Config;
 use etch_disk::fs::RealDisk;
-use etch_member::{may_run_at, start};
+use etch_member::start;
 use etch_os::{log_error, log_info};
 use etch_raft_node::{MemoryShares, Recovery};
 
@@ -52,8 +53,6 @@ struct Context {
     settings: Settings,
     progress: Arc<etch_archive::Shared>,
     memory_limit: u64,
-    /// Whether the member has started on recovered data that may be a copy.
-    was_recovered: bool,
     is_finishing: AtomicBool,
     cancel: Cancel,
 }
@@ -74,7 +73,6 @@ impl Archiver {
         let progress = Arc::<etch_archive::Shared>::default();
         let files = start::recovery(config, MemoryShares::UNLIMITED)?;
         let context = Arc::new(Context {
-            was_recovered: files.has_pending_recovery(&RealDisk::new())?,
             server: Arc::downgrade(server),
             access: Access::new(&config.archive.store)?,
             settings: settings(config, server, files),
@@ -164,37 +162,14 @@ impl Context {
     /// Opens the archive once the member has published its attributes, since that log entry
     /// identifies the member's history. Returns `None` if the archiver stops first.
     fn open(&self) -> anyhow::Result<Option<Archive>> {
-        let may_write = |server: Arc<Shared>| {
-            server.member.lifecycle.progress().is_published && !self.is_held_back(&server)
-        };
-        while !self.server.upgrade().is_some_and(may_write) {
+        let is_published = |server: Arc<Shared>| server.member.lifecycle.progress().is_published;
+        while !self.server.upgrade().is_some_and(is_published) {
             if self.cancel.is_canceled() || self.is_finishing.load(Ordering::Acquire) {
                 return Ok(None);
             }
             thread::park_timeout(MARK_INTERVAL);
         }
         self.access.open(&self.cancel).map(Some)
-    }
-
-    /// Whether the member runs on recovered data of another address, which the vitals then report. Such a
-    /// practice copy would become the latest backup of the real cluster.
-    fn is_held_back(&self, server: &Shared) -> bool {
-        let (member, config) = (&server.member, &server.role.process().config);
-        let us = member.members().get(member.identity.member).cloned().unwrap_or_default();
-        if !self.was_recovered || may_run_at(config, &us.peer_urls) {
-            return false;
-        }
-        let why = format!(
-            "its recovered data is of a member at another address ({}). For a practice copy, set --archive-read-only. \
-             If the member has moved, store its new peer URL with `etchctl member update {:x} --peer-urls URL`",
-            us.peer_urls.join(","),
-            us.id
-        );
-        if self.progress.outage().is_none() {
-            log_error!(member.log, "the member does not write to the archive", "error" => why.as_str());
-        }
-        self.progress.set_error(Some(Error::Refused(why)), member.clock.now_ms());
-        true
     }
 }
 
@@ -277,6 +252,7 @@ fn vitals(
     read_ms: u64,
 ) -> health::Archive {
     let figures = progress.figures();
+    let error = progress.outage().map(|outage| outage.error);
     health::Archive {
         lag_ms: archive_lag_ms(progress, now_ms, read_ms),
         overdue_ms: figures.overdue_ms(now_ms),
@@ -288,7 +264,8 @@ fn vitals(
         is_shared: figures.foreign_timelines > 0,
         is_suspect: figures.suspect_bases > 0,
         is_multi_writer,
-        error: progress.outage().map(|outage| public_text(&outage.error.to_string())),
+        is_refused: matches!(error, Some(Error::Refused(_))),
+        error: error.map(|error| public_text(&error.to_string())),
     }
 }
 

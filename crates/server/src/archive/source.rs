@@ -18,7 +18,7 @@ use etch_raft_node::Position;
 use etch_state::raise::LastRaise;
 use tokio::runtime::{Builder, Runtime};
 
-use super::Context;
+use super::{Context, guard};
 use crate::memory;
 use crate::process::state::random;
 use crate::vitals::READ_INTERVAL;
@@ -104,6 +104,11 @@ impl etch_archive::Member for MemberHandle<'_> {
 
     fn is_alone(&self) -> bool {
         self.member().is_some_and(|member| member.members().len() == 1)
+    }
+
+    fn check_may_upload(&self, is_foreign: bool) -> anyhow::Result<()> {
+        let server = self.context.server.upgrade().ok_or(Error::Interrupted)?;
+        guard::check_may_upload(&server.role.process().config, &server.member, is_foreign)
     }
 
     fn check_data(&self) -> anyhow::Result<()> {

@@ -8,8 +8,9 @@ use anyhow::anyhow;
 use etch_archive::{Archive, Error, Mark, format_time};
 use etch_archive_store::{Access, Cancel};
 use etch_cluster::{ArchiveEnd, ArchivedMoment};
+use etch_config::Config;
 use etch_member::clock::unix_ms;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 
 use crate::process::join_state::JoinState;
 
@@ -37,20 +38,22 @@ pub fn archived_moment(
 }
 
 pub(super) async fn read(join: &JoinState, cluster: u64) -> ArchiveEnd {
-    look_up(join, move |archive| last(archive, Some(cluster))).await.map_err(|why| why.to_string())
+    let query = move |archive: &Archive| last(archive, Some(cluster));
+    look_up(&join.process.config, &join.archive_reader, query).await.map_err(|why| why.to_string())
 }
 
-/// Runs `query` on the archive, and gives up after [`TIMEOUT`].
+/// Runs `query` on the archive, and gives up after [`TIMEOUT`]. The query holds the lock `reader`.
 pub async fn look_up<T: Send + 'static>(
-    join: &JoinState,
+    config: &Config,
+    reader: &Arc<Mutex<()>>,
     query: impl FnOnce(&Archive) -> Result<T, Error> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let flags = join.process.config.archive.store.clone();
+    let flags = config.archive.store.clone();
     let cancel = Cancel::default();
     let _guard = CancelOnDrop(cancel.clone());
     let read = async {
         // Allow only one archive read at a time, since this endpoint needs no login.
-        let reader = Arc::clone(&join.archive_reader).lock_owned().await;
+        let reader = Arc::clone(reader).lock_owned().await;
         let (sender, end) = oneshot::channel();
         let work = move || {
             let archive = Access::new(&flags).and_then(|access| access.open(&cancel));

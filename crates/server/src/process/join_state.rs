@@ -34,7 +34,7 @@ pub struct JoinState {
     pub credentials: Arc<Credentials>,
     /// Where a snapshot is uploaded to.
     pub upload_path: Arc<tokio::sync::Mutex<PathBuf>>,
-    /// Held while the archive is read for `cluster recover`.
+    /// Held while the archive is read for `cluster recover` or a check.
     #[cfg(feature = "archive")]
     pub archive_reader: Arc<tokio::sync::Mutex<()>>,
     requests: mpsc::Sender<(Request, Reply)>,

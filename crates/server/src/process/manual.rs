@@ -23,9 +23,15 @@ pub fn start(
     on_event: OnEvent,
 ) -> Result<Threads, StartError> {
     let Process { config, log, .. } = &**process;
-    let stopped = startup.with_config(config).recover(|us| match deployment {
-        Deployment::General => founder::check_not_called(config, us, &listeners, log),
-        Deployment::Temporary => Ok(()),
+    let stopped = startup.with_config(config).recover(|us| {
+        if let Deployment::General = deployment {
+            founder::check_not_called(config, us, &listeners, log)?;
+        }
+        #[cfg(feature = "archive")]
+        if us.is_empty {
+            crate::archive::guard::check_may_begin_empty(config, log)?;
+        }
+        Ok(())
     })?;
     early::check_listed(config, &stopped, &listeners)?;
     run::serve(config, stopped, listeners, Role::Manual(Arc::clone(process)), deployment, on_event)

@@ -45,13 +45,6 @@ impl Directory {
         Ok(Arc::new(Self { disk: start::disk(config), recovery, archive_url, log: log.clone() }))
     }
 
-    /// Whether the member would write to an archive, and may run on a recovered copy of another member's data.
-    pub(super) fn is_move_unconfirmed(&self) -> bool {
-        // Lossy: a file that cannot be read is no evidence of a recovery.
-        self.archive_url.is_some()
-            && self.recovery.has_pending_recovery(&*self.disk).unwrap_or(false)
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.recovery.is_empty(&*self.disk)
     }
@@ -104,12 +97,13 @@ impl Directory {
     }
 
     /// Initializes the data directory for a new cluster whose only member has this name and peer
-    /// URL. A restored cluster gets a revision above `highest_archived`.
+    /// URL. A restored cluster gets a revision above `highest_archived`, and records `is_successor`.
     pub(super) async fn create_cluster(
         self: Arc<Self>,
         (name, url): (&str, &str),
         init: Init,
         highest_archived: i64,
+        is_successor: bool,
         passwords: &Passwords,
     ) -> anyhow::Result<()> {
         let mut root_hash = None;
@@ -123,7 +117,7 @@ impl Directory {
         let token = format!("{:x}{:x}", random(), random());
         let us = Row::new(name, &[url.to_owned()], &token, None);
         blocking(move || {
-            let snapshot = self.snapshot_file(&init.data, init.source, highest_archived);
+            let snapshot = self.snapshot_file(&init.data, init.source, highest_archived, is_successor);
             let founded = self.recovery.create_cluster(&self.disk, us, snapshot.as_ref(), root_hash.as_deref());
             let cluster = format!("{:x}", founded?.cluster);
             log_info!(self.log, "founded a cluster", "cluster-id" => cluster, "from-snapshot" => snapshot.is_some());
@@ -138,6 +132,7 @@ impl Directory {
         data: &InitialData,
         source: Option<String>,
         highest_archived: i64,
+        is_successor: bool,
     ) -> Option<SnapshotFile> {
         let (upload, archive_url) = match data {
             InitialData::Empty { .. } => return None,
@@ -152,6 +147,7 @@ impl Directory {
             highest_archived,
             source: source.unwrap_or_default(),
             archive_url,
+            is_successor,
         })
     }
 

@@ -46,7 +46,7 @@ pub(super) async fn prepare(
             InitialData::Empty { is_confirmed: false } if join.process.config.archive.is_on() => {
                 if has_timeline(&join, &cancel)? {
                     return Err("the archive has the data of a cluster: give --from-archive to restore it, or --empty to \
-                                start without it"
+                                start without it. An empty cluster has no backup until the members get a new --archive-url"
                         .into());
                 }
             }
@@ -88,7 +88,7 @@ pub(super) async fn look_before_restore(
         let end = archive_end::last(archive, None).map_err(|why| why.to_string());
         Ok((Some(archive.highest_revision()?), Some(end)))
     };
-    look_up(join, read).await.unwrap_or_else(|why| {
+    look_up(&join.process.config, &join.archive_reader, read).await.unwrap_or_else(|why| {
         log_warn!(
             join.process.log,
             "cannot read the highest revision of the archive; raising the revision by the clock",

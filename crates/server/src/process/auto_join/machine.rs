@@ -253,9 +253,9 @@ impl Machine for AutoJoin {
         let (highest_archived, archive) =
             super::from_archive::look_before_restore(&self.join, &init.data).await;
         #[cfg(feature = "archive")]
-        super::moved::check_confirmed(&self.join, &init, highest_archived).await?;
+        let is_successor = super::moved::is_successor(&self.join, &init, highest_archived).await?;
         #[cfg(not(feature = "archive"))]
-        let (highest_archived, archive) = (Some(0), None);
+        let (highest_archived, archive, is_successor) = (Some(0), None, false);
         let is_restored = init.source.is_some();
         let position = self.position_of(&init.data).await;
         self.join.current().restored_copy =
@@ -263,7 +263,9 @@ impl Machine for AutoJoin {
         let Settings { name, url, .. } = &self.settings;
         let directory = Arc::clone(&self.directory);
         let highest_archived = highest_archived.unwrap_or(0);
-        directory.create_cluster((name, url), init, highest_archived, &self.passwords).await?;
+        directory
+            .create_cluster((name, url), init, highest_archived, is_successor, &self.passwords)
+            .await?;
         if is_restored {
             self.warn_if_open().await;
         }
@@ -327,11 +329,11 @@ impl Machine for AutoJoin {
 
     async fn update_url(&self, id: u64, url: &str) -> Result<(), CallError> {
         let member = self.current().ok_or_else(|| CallError::Other("no member runs".into()))?;
-        // The new URL would let a practice copy write to the archive.
-        if id == member.identity.member && self.directory.is_move_unconfirmed() {
-            let advice = format!("`etchctl member update {id:x} --peer-urls {url}`");
+        #[cfg(feature = "archive")]
+        if id == member.identity.member && super::moved::may_be_copy(&self.join, &member).await {
+            let step = format!("`etchctl member update {id:x} --peer-urls {url}`");
             return Err(CallError::Other(format!(
-                "confirm the move of its recovered data with {advice}"
+                "it has an archive, so confirm the move with {step}"
             )));
         }
         let peer_urls = vec![url.into()];

@@ -1,44 +1,57 @@
-//! Keeps a restore at other addresses, such as a practice restore, from becoming the latest backup
-//! in the archive.
+//! Finds the moves to other addresses that the operator must confirm, because a copy would look the
+//! same. `archive::guard` lets no member upload until then.
 
-use etch_cluster::CommandError;
+use etch_cluster::{CommandError, Row};
 use etch_disk::backend::open_read_only;
 use etch_disk::fs::RealDisk;
-use etch_state::members::{Member, Members};
+use etch_member::{Member, may_run_at};
+use etch_state::offline::voter_urls;
 
+use crate::archive::guard::{is_empty, refusal};
 use crate::process::commands::{Init, InitialData, Upload};
 use crate::process::host::blocking;
 use crate::process::join_state::JoinState;
 
-/// Refuses an unconfirmed restore of data whose voters were all at other peer URLs, if the new cluster
-/// would write to an archive that is not known to be empty. `highest_archived` is the archive's highest
-/// revision, if the archive can be read.
-pub(super) async fn check_confirmed(
+/// Returns whether this is a restore at the old addresses, or a confirmed move. `highest_archived` is
+/// the archive's highest revision, if the archive can be read.
+///
+/// # Errors
+/// The restore is neither, and the archive is not known to be empty. The new cluster would then upload
+/// nothing, and the operator could no longer confirm the move.
+pub(super) async fn is_successor(
     join: &JoinState,
     init: &Init,
     highest_archived: Option<i64>,
-) -> Result<(), CommandError> {
-    let path = match &init.data {
-        _ if init.is_move || !join.process.config.archive.is_on() => return Ok(()),
-        InitialData::Archive(.., Upload(path)) => path.to_path_buf(),
-        InitialData::Snapshot(Upload(path)) if highest_archived != Some(0) => path.to_path_buf(),
-        InitialData::Snapshot(_) | InitialData::Empty { .. } => return Ok(()),
+) -> Result<bool, CommandError> {
+    let (path, may_have_data) = match &init.data {
+        InitialData::Empty { .. } => return Ok(false),
+        InitialData::Archive(.., Upload(path)) => (path.to_path_buf(), true),
+        InitialData::Snapshot(Upload(path)) => (path.to_path_buf(), highest_archived != Some(0)),
     };
-    let old = blocking(move || Members::load(&open_read_only(&RealDisk::new(), &path)?)).await;
-    // The restore itself reports a file that cannot be read.
-    let Ok(old) = old else { return Ok(()) };
-    // Learners do not count, because an observer may have run on the machine for the practice.
-    let voters: Vec<&Member> = old.iter().filter(|member| !member.is_learner).collect();
-    let list = join.list();
-    if voters.is_empty() || voters.iter().any(|voter| list.has_any_url(&voter.peer_urls)) {
-        return Ok(());
+    let old = blocking(move || voter_urls(&open_read_only(&RealDisk::new(), &path)?)).await;
+    // Lossy: the restore itself reports a file that cannot be read.
+    let old = old.unwrap_or_default();
+    let is_successor = init.is_move || join.list().has_any_url(&old);
+    if is_successor || old.is_empty() || !may_have_data || !join.process.config.archive.is_on() {
+        return Ok(is_successor);
     }
-    let voters: Vec<String> = voters.into_iter().map(Member::listed).collect();
-    Err(format!(
-        "the restored data is of members at other addresses ({}), and the new cluster would become the latest backup \
-         in the archive. For a practice restore, restart the members with --archive-read-only. If the new cluster \
-         replaces the old members, make sure that they are off, and give --confirm-move to `etchctl cluster init`",
-        voters.join(",")
-    )
-    .into())
+    let cause = format!("the restored data is of members at other addresses ({})", old.join(","));
+    let step =
+        "make sure that those members are off, and give --confirm-move to `etchctl cluster init`";
+    Err(refusal(&cause, step).into())
+}
+
+/// Returns whether `member` may run on a copy of a cluster that has a backup in the archive, and so
+/// must not store its new peer URL by itself. Another voter that stays at its address shows that the
+/// cluster is the original.
+pub(super) async fn may_be_copy(join: &JoinState, member: &Member) -> bool {
+    let config = &join.process.config;
+    let is_in_place = |row: &Row| match row.id == member.identity.member {
+        true => may_run_at(config, &row.peer_urls),
+        false => !row.is_learner && join.list().has_any_url(&row.peer_urls),
+    };
+    let has_moved = !member.members().iter().any(is_in_place);
+    has_moved
+        && config.archive.is_on()
+        && !matches!(is_empty(config, &join.archive_reader).await, Ok(true))
 }

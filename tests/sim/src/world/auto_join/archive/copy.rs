@@ -126,6 +126,10 @@ impl Member for Restored {
         true
     }
 
+    fn check_may_upload(&self, _: bool) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     fn check_data(&self) -> anyhow::Result<()> {
         Ok(())
     }

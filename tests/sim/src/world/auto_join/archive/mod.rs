@@ -277,6 +277,11 @@ impl Member for ArchivingMember {
         Some(self.sim.world().maybe_wrong(self.host, id, database))
     }
 
+    /// Every cluster uploads, so that the invariants also cover an archive that clusters share.
+    fn check_may_upload(&self, _: bool) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     fn check_data(&self) -> anyhow::Result<()> {
         Ok(())
     }
