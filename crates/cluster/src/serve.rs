@@ -146,9 +146,9 @@ impl<M: Machine> Agent<'_, M> {
                 Ok("the cluster has a leader that does not reach this member".into())
             }
             Ok(_) => Ok("the member is catching up with the leader".into()),
-            // The member has never received a log entry, and its cluster may be gone. Stop the
+            // The member has never received a log entry, and its cluster is gone. Stop the
             // member, or `cluster init` would keep saying that the cluster exists.
-            Err(_) if us.last_index == 0 && via.is_empty() => Err(Ended::Removed),
+            Err(_) if us.last_index == 0 && survey.has_lost(us.cluster) => Err(Ended::Removed),
             Err(wait) => Ok(survey.conflict().unwrap_or(wait.reason)),
         }
     }

@@ -160,6 +160,13 @@ impl Survey {
         silent.map(|entry| entry.name.as_str()).collect()
     }
 
+    /// Whether every listed member answers, and none runs a voter of `cluster` or may still start one.
+    pub(crate) fn has_lost(&self, cluster: u64) -> bool {
+        let mut statuses = self.answers.values().filter_map(ProbeResult::status);
+        let may_start = |s: &Status| matches!(s.state, crate::State::Starting | crate::State::Held);
+        self.silent().is_empty() && !statuses.any(may_start) && self.callable(cluster).is_empty()
+    }
+
     /// Returns the rows of all member tables that members of `cluster` have reported.
     pub(crate) fn rows(&self, cluster: u64) -> impl Iterator<Item = &Row> {
         let tables = self.answers.values().filter_map(ProbeResult::table);

@@ -109,6 +109,19 @@ fn one_member_that_is_not_known_to_be_empty_prevents_creating_a_cluster() {
 }
 
 #[test]
+fn a_cluster_is_lost_only_if_every_listed_member_answers_without_it() {
+    let learner = || etch(with(voter("c", 0, 0), |member| member.members.clear()));
+    let is_lost = |a| survey([a, etch(empty("b")), learner()]).has_lost(7);
+    assert!(is_lost(etch(empty("a"))));
+    assert!(!is_lost(silent()));
+    for state in [State::Starting, State::Held] {
+        assert!(!is_lost(etch(Status { state, ..empty("a") })), "{state:?}");
+    }
+    let publish = |member: &mut MemberStatus| member.members[0].client_urls.push(url("a"));
+    assert!(!is_lost(etch(with(voter("a", 2, 5), publish))));
+}
+
+#[test]
 fn recovery_prefers_the_newer_term_to_the_longer_log() {
     let grown = |member: &mut MemberStatus| {
         member.members.extend([1, 2].map(|id| Row {
