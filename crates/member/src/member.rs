@@ -85,6 +85,8 @@ pub struct Member {
     pub election_ms: u64,
     /// Whether the member runs with `--avoid-leadership`.
     pub avoids_leadership: bool,
+    /// Whether this start has ignored a repeated `--force-new-cluster`.
+    pub ignores_force: bool,
     /// The timeout of a request.
     pub request_timeout_ms: u64,
     /// The monotonic clock.

@@ -152,8 +152,8 @@ fn forced(recovered: &Recovered, log: &Logger) {
 pub fn force_ignored(log: &Logger) {
     log_warn!(
         log,
-        "--force-new-cluster is ignored, because the previous start had the flag too. Remove the flag from the \
-         settings. To recover from a lost quorum again, stop this member and run `etchutl recover`",
+        "--force-new-cluster is ignored, because the previous start had the flag too, and the other members may \
+         still run or have newer writes. Remove the flag from the settings. To recover from a lost quorum again, stop this member and run `etchutl recover`",
     );
 }
 

@@ -188,10 +188,10 @@ impl Recovery {
 
     /// Opens the directory, or creates it.
     pub fn open(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
-        self.open_checked(disk, &|_, _, _| Ok(()))
+        self.open_checked(disk, &|_, _, _, _| Ok(true))
     }
 
-    /// Like [`Recovery::open`], but `may_force` can refuse `force_new_cluster` before the log is changed.
+    /// Like [`Recovery::open`], but `may_force` can refuse or ignore `force_new_cluster` before the log is changed.
     pub fn open_checked(
         &self,
         disk: &Arc<dyn Disk>,

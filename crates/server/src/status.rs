@@ -8,6 +8,9 @@ use crate::process::role::Role;
 use crate::process::state::MemberPorts;
 use crate::shared::Shared;
 
+const FORCE_IGNORED: &str = "the member has no leader, and has ignored --force-new-cluster because its previous start \
+    had the flag too. Only if the other members have lost their data, stop it and run `etchutl recover`";
+
 /// Returns the status of the process. `shared` is `None` while no member serves the peer ports.
 pub fn status(role: &Role, shared: Option<&Shared>) -> Status {
     let process = role.process();
@@ -18,6 +21,7 @@ pub fn status(role: &Role, shared: Option<&Shared>) -> Status {
     let runs = shared.is_some() || *process.member_ports.borrow() > MemberPorts::None;
     // A replica reports no member, so that membership decisions never count a replica.
     let member = current.member.as_deref().filter(|_| runs && role.replica().is_none());
+    let ignores_force = member.is_some_and(|it| it.ignores_force && it.view.leader() == 0);
     let member = member.map(member_status);
     let instance = current.instance;
     drop(current);
@@ -31,7 +35,7 @@ pub fn status(role: &Role, shared: Option<&Shared>) -> Status {
             Role::Manual(_) => State::Learner,
             Role::AutoJoin(_) | Role::Replica(_) => report.state,
         },
-        reason: report.reason,
+        reason: report.reason.or_else(|| ignores_force.then(|| FORCE_IGNORED.into())),
         reason_kind: report.reason_kind,
         is_recovering: report.is_recovering,
         member,

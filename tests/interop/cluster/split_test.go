@@ -78,50 +78,192 @@ func TestRestoredWithoutClusterFlags(t *testing.T) {
 	hasKey(t, first, "a")
 }
 
-// TestRestoredBesideItsOldCluster: the others answer for a cluster in which the member has run, so the restore is deliberate.
-func TestRestoredBesideItsOldCluster(t *testing.T) {
+// TestSoleVoterBesideItsCluster: a member of a working cluster has lost its data, and comes back as a cluster of one.
+func TestSoleVoterBesideItsCluster(t *testing.T) {
 	t.Parallel()
-	c := harness.RunCluster(t, []string{"etch", "etcd"})
+	const secondCluster = "would serve as a second cluster"
+	c := harness.NewCluster(t, []string{"etch", "etcd", "etch"})
+	all := configureFirst(c, 0, 1, 2)
+	c.Configure(1, "new", all)
+	c.Configure(2, "new", all)
+	c.Start(t)
 	s, backup := c.Members[0], filepath.Join(t.TempDir(), "s.db")
 	putKey(t, s, "a")
 	c.AllCaughtUp(t)
 	harness.SaveSnapshot(t, s, backup)
-	s.Stop(t, syscall.SIGKILL)
+	restore := func(flags ...string) {
+		s.Stop(t, syscall.SIGKILL)
+		harness.Fine(t, os.RemoveAll(s.Dir))
+		harness.RestoreTo(t, backup, s.Dir, flags...)
+	}
+	alone := []string{"--name=" + c.Name(0), "--initial-cluster=" + c.Initial(0), "--initial-advertise-peer-urls=" + c.Peers[0]}
+	listsAll := slices.Clip(s.Own)
+	configureFirst(c, 0)
+	listsItself := slices.Clip(s.Own)
+	// The calls of the other members must arrive while the member listens, also on a busy machine.
+	const listens = "--election-timeout=3000"
+	refuses := func(flags ...string) {
+		t.Helper()
+		s.Own = flags
+		harness.EndsWith(t, s, secondCluster)
+	}
+
+	restore(alone...)
+	refuses(listsAll...)
+	refuses(append(listsAll, "--force-new-cluster")...)
+	restore()
+	refuses(append(listsItself, listens)...)
+
+	// A practice copy runs at another peer URL.
+	practice := harness.NewMember(t, "etch", "practice")
+	harness.RestoreTo(t, backup, practice.Dir)
+	practice.Start(t)
+	hasKey(t, practice, "a")
+
 	harness.Fine(t, os.RemoveAll(s.Dir))
-	harness.RestoreTo(t, backup, s.Dir, "--name="+c.Name(0), "--initial-cluster="+c.Initial(0), "--initial-advertise-peer-urls="+c.Peers[0])
+	refuses(append(listsItself, listens, "--initial-cluster-token=another")...)
+	if _, err := os.Stat(filepath.Join(s.Dir, "member")); err == nil {
+		t.Error("a refused start has left a directory")
+	}
+
+	// Kubespray and RKE2 restore a cluster of one on purpose, and RKE2 forces it too.
+	for _, flags := range [][]string{listsItself, append(listsItself, "--force-new-cluster")} {
+		restore(alone...)
+		s.Own = flags
+		s.Start(t)
+		hasKey(t, s, "a")
+	}
+
+	// The old list is no obstacle once the cluster has lost its quorum.
+	c.Members[1].Stop(t, syscall.SIGKILL)
+	restore(alone...)
+	s.Own = listsAll
 	s.Start(t)
 	hasKey(t, s, "a")
 }
 
-// TestForgottenForceActsOnce: the flag stays in the settings while the cluster grows again.
-func TestForgottenForceActsOnce(t *testing.T) {
+// TestRestoredOneAfterTheOther: the first restored member starts while the old cluster still has a leader.
+func TestRestoredOneAfterTheOther(t *testing.T) {
+	t.Parallel()
+	c, backup := harness.RunCluster(t, []string{"etch", "etch", "etch"}), filepath.Join(t.TempDir(), "s.db")
+	putKey(t, c.Members[0], "a")
+	harness.SaveSnapshot(t, c.Members[0], backup)
+	for i, s := range c.Members {
+		s.Stop(t, syscall.SIGKILL)
+		harness.Fine(t, os.RemoveAll(s.Dir))
+		harness.RestoreTo(t, backup, s.Dir, "--name="+c.Name(i), "--initial-cluster="+c.List(0, 1, 2), "--initial-advertise-peer-urls="+c.Peers[i])
+		s.Launch(t)
+		harness.Until(t, "the restored member runs", func() error { return c.PeerPage(i, "/etch/status", new(any)) })
+	}
+	for i, s := range c.Members {
+		c.Ready(t, i)
+		hasKey(t, s, "a")
+	}
+}
+
+// TestOldListAfterShrinking: the machine of a former member runs an unrelated cluster, and is still in the list.
+func TestOldListAfterShrinking(t *testing.T) {
+	t.Parallel()
+	for _, way := range []string{"remove", "force"} {
+		t.Run(way, func(t *testing.T) {
+			t.Parallel()
+			c := harness.RunCluster(t, []string{"etch", "etch"})
+			s, freed := c.Members[0], c.Members[1]
+			plain := slices.Clip(s.Own)
+			putKey(t, s, "a")
+			if way == "remove" {
+				c.Remove(t, 1)
+			} else {
+				s.Own = append(plain, "--force-new-cluster")
+			}
+			s.Stop(t, syscall.SIGTERM)
+			freed.Stop(t, syscall.SIGKILL)
+			harness.Fine(t, os.RemoveAll(freed.Dir))
+			c.Configure(1, "new", []string{c.Initial(1)})
+			freed.Start(t)
+			s.Start(t)
+			s.Own = plain
+			s.Restart(t, syscall.SIGKILL)
+			hasKey(t, s, "a")
+		})
+	}
+}
+
+// TestRepeatedForce: the flag stays in the settings while the cluster grows again.
+func TestRepeatedForce(t *testing.T) {
 	t.Parallel()
 	c := harness.RunCluster(t, []string{"etch"}, "--strict-reconfig-check=false")
-	s, plain := c.Members[0], c.Members[0].Own
-	forced := append(slices.Clip(plain), "--force-new-cluster")
-	s.Own = forced
-	s.Restart(t, syscall.SIGTERM)
-	c.Join(t, c.Place(t, "etch"), "etch", true)
-	other := c.Members[1]
-	other.Stop(t, syscall.SIGKILL)
-	s.Stop(t, syscall.SIGKILL)
+	s, plain := c.Members[0], slices.Clip(c.Members[0].Own)
+	forced := append(plain, "--force-new-cluster")
+	restartsWith := func(flags []string, members int) {
+		t.Helper()
+		s.Own = flags
+		s.Restart(t, syscall.SIGTERM)
+		if got := harness.Names(t, s); len(got) != members {
+			t.Fatalf("wanted %d members: %v\n%s", members, got, s.Log.Tail())
+		}
+	}
+	restartsWith(forced, 1)
 
+	// With two voters the flag is obeyed, unless the other voter answers.
+	c.Join(t, c.Place(t, "etch"), "etch", true)
+	restartsWith(forced, 2)
+	putKey(t, c.Members[1], "a")
+	c.Members[1].Stop(t, syscall.SIGKILL)
+	restartsWith(forced, 1)
+	hasKey(t, s, "a")
+
+	// Two other voters may have newer writes.
+	c.Join(t, 1, "etch", true)
+	c.Join(t, c.Place(t, "etch"), "etch", true)
+	c.AllCaughtUp(t)
+	for _, member := range c.Members {
+		member.Stop(t, syscall.SIGKILL)
+	}
+	copied := harness.NewMember(t, "etch", "copy", "--force-new-cluster")
+	harness.Fine(t, os.CopyFS(copied.Dir, os.DirFS(s.Dir)))
+	copied.Start(t)
+	hasKey(t, copied, "a")
 	s.Launch(t)
 	s.Says(t, `"warn"`, "--force-new-cluster is ignored")
-	other.Start(t)
+	harness.ClusterPrints(t, c, 1, "has ignored --force-new-cluster", "status", "--peer-url="+c.Peers[0])
+	c.Members[1].Start(t)
 	c.Ready(t, 0)
-	if got := harness.Names(t, s); len(got) != 2 {
-		t.Fatalf("members: %v", got)
+	var status struct{ Reason string }
+	if harness.Fine(t, c.PeerPage(0, "/etch/status", &status)); status.Reason != "" {
+		t.Errorf("with a quorum: %s", status.Reason)
 	}
 
-	s.Own = plain
-	s.Restart(t, syscall.SIGTERM)
-	other.Stop(t, syscall.SIGKILL)
-	s.Own = forced
-	s.Restart(t, syscall.SIGKILL)
-	if got := harness.Names(t, s); len(got) != 1 {
-		t.Errorf("members after a second recovery: %v", got)
-	}
+	// A start without the flag makes it count again.
+	restartsWith(plain, 3)
+	c.Members[1].Stop(t, syscall.SIGKILL)
+	restartsWith(forced, 1)
+}
+
+// TestForceOnARemovedMember: the member was stopped before its removal, so only the other member knows of that.
+func TestForceOnARemovedMember(t *testing.T) {
+	t.Parallel()
+	c := harness.RunCluster(t, []string{"etch", "etch", "etch"}, "--strict-reconfig-check=false")
+	s, id, saved := c.Members[0], c.ID(t, 0), filepath.Join(t.TempDir(), "s.db")
+	putKey(t, s, "a")
+	s.Stop(t, syscall.SIGTERM)
+	client := c.ClientExcept(t, 0)
+	harness.Unhealthy(t, "removing the member", func() error {
+		_, err := client.MemberRemove(harness.Timeout(), id)
+		return err
+	})
+	c.CaughtUp(t, 1)
+	c.CaughtUp(t, 2)
+	s.Own = append(s.Own, "--force-new-cluster")
+	harness.EndsWith(t, s, fmt.Sprintf("has removed member %x", id))
+
+	// The way on to a separate cluster.
+	harness.HasParts(t, "salvage", harness.Utl(harness.AsEtcdutl(t), ".", "salvage", s.Dir, saved), "exit status 0")
+	harness.Fine(t, os.RemoveAll(s.Dir))
+	harness.RestoreTo(t, saved, s.Dir, "--name="+c.Name(0), "--initial-cluster="+c.Initial(0), "--initial-advertise-peer-urls="+c.Peers[0])
+	c.Configure(0, "new", []string{c.Initial(0)})
+	s.Start(t)
+	hasKey(t, s, "a")
 }
 
 // TestRecoveryKeepsAWorkingQuorum: one other voter has no leader, but is a majority together with the recovered member.

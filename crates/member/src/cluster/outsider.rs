@@ -11,7 +11,7 @@ use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
 use etch_disk::fs::absent_as_none;
 use etch_os::log_error;
-use etch_raft_node::{DIVERGED, Identity};
+use etch_raft_node::DIVERGED;
 use http::HeaderMap;
 use prost::Message as _;
 
@@ -19,10 +19,11 @@ use crate::Member;
 use crate::lifecycle::Fatal;
 
 /// The member that has sent a request, as its headers say.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Caller {
     id: u64,
-    urls: String,
+    /// The sender's peer URLs, with commas between them.
+    pub(crate) urls: String,
     /// The sender's cluster id.
     pub cluster: u64,
     /// The member that the request is addressed to. Only requests for streams have this header.
@@ -86,26 +87,6 @@ impl Caller {
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "member {:x} ({})", self.id, self.urls)
-    }
-}
-
-/// A member that is about to create a single-member cluster.
-#[derive(Clone, Copy, Debug)]
-pub struct SoleFounder {
-    /// The ids of the member and of its new cluster.
-    pub identity: Identity,
-    /// True if the member starts without data, and false if its data was restored from a snapshot.
-    pub is_empty: bool,
-}
-
-impl SoleFounder {
-    /// Whether the caller's cluster already contains this member. A cluster that was created or
-    /// restored with several members has a different cluster id, but the same id for this member.
-    /// That match counts only for an empty member: a restore beside such a cluster is deliberate,
-    /// and the two clusters refuse each other's messages.
-    pub fn is_known_to(&self, caller: &Caller) -> bool {
-        let Identity { member, cluster } = self.identity;
-        caller.cluster == cluster || (self.is_empty && caller.target == Some(member))
     }
 }
 

@@ -2,7 +2,8 @@
 //! that only they have would be lost.
 //!
 //! `--force-new-cluster` asks the other members before it changes the log. `etchutl recover` connects to
-//! no member, so the first start afterwards asks them.
+//! no member, so the first start afterwards asks them. If the previous start had the flag too, the flag may
+//! have been forgotten in the settings, and is obeyed only where that can lose no write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,6 +31,30 @@ pub struct Removal<'a> {
     pub is_stored: bool,
 }
 
+impl Removal<'_> {
+    /// Whether the process runs on a copy at another peer URL. The other members never contact such a copy, so the
+    /// copy cannot stop them.
+    fn is_copy(&self, config: &Config) -> bool {
+        !self.own_urls.is_empty() && !may_run_at(config, self.own_urls)
+    }
+}
+
+/// See [`super::may_force_again`].
+pub(super) async fn may_force_again(
+    config: &Config,
+    peers: &impl Peers,
+    removal: &Removal<'_>,
+    partner: Option<&Member>,
+) -> bool {
+    if removal.is_copy(config) {
+        return true;
+    }
+    let Some(partner) = partner else { return false };
+    let timeout = Duration::from_millis(config.request_timeout_ms());
+    let answer = ask::members(peers, &partner.peer_urls, timeout).await;
+    !answer.is_ok_and(|answer| answer.cluster == removal.identity.cluster)
+}
+
 /// See [`super::check_no_quorum`].
 pub(super) async fn check_no_quorum(
     config: &Config,
@@ -37,33 +62,42 @@ pub(super) async fn check_no_quorum(
     removal: &Removal<'_>,
     log: &Logger,
 ) -> anyhow::Result<()> {
-    // The other members never contact a copy at another peer URL, so the copy cannot stop them.
-    let is_copy = !removal.own_urls.is_empty() && !may_run_at(config, removal.own_urls);
-    if is_copy {
+    if removal.is_copy(config) {
         return Ok(());
     }
     let timeout = Duration::from_millis(config.request_timeout_ms());
     log_info!(log, "checking that the members which the recovery removes have no quorum", "timeout" => timeout);
-    let Some(running) = find_quorum(config, peers, removal, timeout).await else { return Ok(()) };
-    let found = format!(
-        "other voters of cluster {:x} are running ({running}), and are a majority together with this member",
-        removal.identity.cluster
-    );
-    if removal.is_stored {
+    let Some((running, has_us)) = find_quorum(config, peers, removal, timeout).await else {
+        return Ok(());
+    };
+    let Identity { member: us, cluster } = removal.identity;
+    let what =
+        if removal.is_stored { "the first start after a recovery" } else { "--force-new-cluster" };
+    if !has_us {
         bail!(
-            "the first start after a recovery is refused: {found}. They would stop, and their newer writes would be \
-             lost. To go on with the recovered data, stop those members first. To join them again, put back your copy \
-             of the data directory from before the recovery; or remove this member from their cluster, add it again, \
-             and start it on an empty directory with --initial-cluster-state=existing"
+            "{what} is refused: cluster {cluster:x} is running ({running}), and has removed member {us:x}. This member \
+             would serve as a second cluster with the same ID. To join that cluster, add this member again, and start \
+             it on an empty directory with --initial-cluster-state=existing. To use its data for a separate cluster, \
+             save the data with `etchutl salvage`, and restore that file. To give the running cluster up, stop those \
+             members first"
         );
     }
+    let way_on = if removal.is_stored {
+        "To go on with the recovered data, stop those members first. To join them again, put back your copy of the data \
+         directory from before the recovery; or remove this member from their cluster, add it again, and start it on an \
+         empty directory with --initial-cluster-state=existing"
+    } else {
+        "To join them again, start without the flag (ETCD_FORCE_NEW_CLUSTER). To give their cluster up, stop those \
+         members first"
+    };
     bail!(
-        "--force-new-cluster is refused: {found}. They would stop, and their newer writes would be lost. To join them \
-         again, start without the flag (ETCD_FORCE_NEW_CLUSTER). To give their cluster up, stop those members first"
+        "{what} is refused: other voters of cluster {cluster:x} are running ({running}), and are a majority together \
+         with this member. They would stop, and their newer writes would be lost. {way_on}"
     )
 }
 
-/// Returns the voters that answer, if they are a majority together with this member.
+/// Returns the voters that answer, if they are a majority together with this member, and whether they still have this
+/// member.
 ///
 /// The members' own lists count, because this member may have missed changes of the membership.
 async fn find_quorum(
@@ -71,7 +105,7 @@ async fn find_quorum(
     peers: &impl Peers,
     removal: &Removal<'_>,
     timeout: Duration,
-) -> Option<String> {
+) -> Option<(String, bool)> {
     let Identity { member: us, cluster } = removal.identity;
     let ask = async |url: String| ask::members(peers, &[url], timeout).await;
     let mut asked: BTreeSet<String> = removal.urls.iter().cloned().collect();
@@ -94,7 +128,7 @@ async fn find_quorum(
                 voters().filter(|m| m.id != us).filter(has_answered).map(Member::listed).collect();
             let votes = running.len() + usize::from(voters().any(|member| member.id == us));
             if !running.is_empty() && votes > voters().count() / 2 {
-                return Some(running.join(","));
+                return Some((running.join(","), list.iter().any(|member| member.id == us)));
             }
         }
     }

@@ -3,6 +3,8 @@
 //! A member is a cluster of its own, although its flags list other members, if it has once run without
 //! settings, or was restored without the member flags. Before such a member serves, it asks the listed
 //! members. It answers their requests meanwhile, so of two members that start together, at least one sees the other.
+//!
+//! The list of a cluster that has removed members is only old, and other clusters may run at its addresses by now.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
@@ -22,7 +24,7 @@ use crate::Member;
 use crate::cluster::routes::MEMBERS;
 
 /// How long the listed members may take to answer. A member that creates a cluster answers only after its own check.
-const TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The check of a sole voter that the other members in its flags do not run as another cluster.
 pub struct ListCheck<'a> {
@@ -30,6 +32,8 @@ pub struct ListCheck<'a> {
     member: &'a Member,
     /// The member and its learners.
     rows: &'a [MemberRow],
+    /// Whether a recovery has just removed the other members. Only another survivor of the same cluster counts then.
+    is_recovered: bool,
     /// The path of the requests. Its random query lets the member recognize a request that reaches the member itself.
     path: String,
 }
@@ -37,12 +41,14 @@ pub struct ListCheck<'a> {
 impl<'a> ListCheck<'a> {
     /// Prepares the check for a member that is the only voter of its cluster. Returns `None` if the flags cannot list
     /// another member.
-    pub fn new(config: &'a Config, member: &'a Member, rows: &'a [MemberRow]) -> Option<Self> {
-        let mut listed = etch_net::ListEntry::split(&config.initial_cluster);
-        let has_others =
-            !config.discovery.srv.is_empty() || listed.any(|entry| entry.name != config.name);
+    pub fn new(
+        config: &'a Config,
+        member: &'a Member,
+        rows: &'a [MemberRow],
+        is_recovered: bool,
+    ) -> Option<Self> {
         let path = format!("{MEMBERS}?asker={:x}", RandomState::new().hash_one(()));
-        has_others.then_some(Self { config, member, rows, path })
+        lists_others(config).then_some(Self { config, member, rows, is_recovered, path })
     }
 
     /// Answers a GET request of another member that starts at the same time.
@@ -63,8 +69,16 @@ impl<'a> ListCheck<'a> {
         // The connections of this check die with its runtime, so the member's own client must not pool them.
         let client = self.member.peers.client.without_connections();
         let log = &self.member.log;
-        check(self.config, self.rows, (&client, &self.path), &SystemResolver, log).await
+        let only = self.is_recovered.then_some(self.member.identity.cluster);
+        check(self.config, (self.rows, only), (&client, &self.path), &SystemResolver, log).await
     }
+}
+
+/// Whether the flags list this member among others, or leave the list to DNS.
+pub fn lists_others(config: &Config) -> bool {
+    let names = || etch_net::ListEntry::split(&config.initial_cluster).map(|entry| entry.name);
+    let is_listed = names().any(|name| name == config.name);
+    !config.discovery.srv.is_empty() || is_listed && names().any(|name| name != config.name)
 }
 
 /// Returns the members in the flags or in DNS, if this member is one of them. A member with data needs no list, so a
@@ -79,10 +93,11 @@ pub(super) async fn read(
     listed.ok()?.ok().filter(|listed| listed.urls_of(&config.name).is_ok())
 }
 
-/// See [`ListCheck::run`]. `stored` are the members in the data directory.
+/// See [`ListCheck::run`]. `stored` are the members in the data directory. With `only`, the answers of all clusters
+/// with another id are ignored.
 pub(super) async fn check(
     config: &Config,
-    stored: &[MemberRow],
+    (stored, only): (&[MemberRow], Option<u64>),
     (peers, path): (&impl Peers, &str),
     names: &impl NameResolver,
     log: &Logger,
@@ -97,7 +112,8 @@ pub(super) async fn check(
     let has_served = stored.iter().any(|row| !row.is_learner && row.has_run());
     let mut strangers = 0;
     while let Some(answer) = requests.next().await {
-        let Some(other) = answer.ok().filter(|it| !has_run_in(it, &config.name, &own)) else {
+        let answer = answer.ok().filter(|it| only.is_none_or(|id| id == it.cluster));
+        let Some(other) = answer.filter(|it| !has_run_in(it, &config.name, &own)) else {
             continue;
         };
         strangers += 1;
@@ -108,7 +124,7 @@ pub(super) async fn check(
         if !(is_waiting && has_served) {
             bail!(
                 "the members of --initial-cluster would serve as separate clusters: the data in {} is a cluster of \
-                 this member alone, but {} runs in cluster {:x}, in which this member has never run. To keep the data \
+                 this member alone, but {} runs in cluster {:x} without this member. To keep the data \
                  of this member, stop the other members, start this one, and add the others with `etchctl member add`. \
                  If a restore lacked --name and --initial-cluster, repeat it on all members. To use the other cluster, \
                  add this member there, and give it a new data directory. If the clusters are meant to be separate, \

@@ -1,11 +1,12 @@
 //! How a member without data finds its cluster: by `--initial-cluster`, by DNS, by a discovery
 //! service, or by asking the running cluster to which it was added. The data of any other member names
-//! its cluster. Such a member asks others only after a recovery (`force`), or if it is the only voter
-//! and its flags list other members (`listed`).
+//! its cluster. Such a member asks others only after a recovery (`force`), or if it is the only voter:
+//! at its first start (`founder`), and if its flags list other members (`listed`).
 
 mod addresses;
 pub(crate) mod ask;
 mod force;
+mod founder;
 mod listed;
 mod registry;
 mod running;
@@ -26,7 +27,8 @@ use futures_util::future::join_all;
 use self::addresses::{NameResolver, SystemResolver, resolver};
 use self::ask::Peers;
 pub use self::force::Removal;
-pub use self::listed::ListCheck;
+pub use self::founder::SoleFounder;
+pub use self::listed::{ListCheck, lists_others};
 
 /// The timeout for asking the other initial members whether this member was bootstrapped before.
 const BOOTSTRAP_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,6 +103,20 @@ pub fn check_no_quorum(
     log: &Logger,
 ) -> anyhow::Result<()> {
     block_on(|| force::check_no_quorum(config, client, removal, log))
+}
+
+/// Whether to obey a `--force-new-cluster` that the previous start had too. It is obeyed on a copy at another peer URL,
+/// and if the only other voter, the `partner`, is silent. It blocks while the partner is asked.
+///
+/// # Errors
+/// The request cannot be made.
+pub fn may_force_again(
+    config: &Config,
+    client: &etch_raft_transport::Client,
+    removal: &Removal<'_>,
+    partner: Option<&Member>,
+) -> anyhow::Result<bool> {
+    block_on(async || Ok(force::may_force_again(config, client, removal, partner).await))
 }
 
 /// Refuses a member of a new or restored cluster that has had no leader yet, if a listed member serves alone. It

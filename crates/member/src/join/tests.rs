@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::addresses::tests::Table;
 use super::ask::Page;
 use super::*;
+use crate::cluster::outsider::Caller;
 
 /// What each peer port answers, by URL and path; all others are silent.
 #[derive(Default)]
@@ -240,18 +241,23 @@ fn answering(running: &str, cluster: u64, members: &[Member]) -> FakePeers {
     running.chars().fold(FakePeers::default(), add)
 }
 
+/// Calls `check` with the removal of `b` and `c` by member `a` of cluster 7.
+fn with_removal<T>(check: impl FnOnce(&Removal<'_>) -> T) -> T {
+    check(&Removal {
+        identity: Identity { member: 1, cluster: 7 },
+        own_urls: &["http://a:1".into()],
+        urls: &["http://b:1".into(), "http://c:1".into()],
+        is_stored: false,
+    })
+}
+
 #[test]
 fn a_recovery_is_refused_only_beside_a_quorum() {
-    let is_refused = |name, peers: &FakePeers| {
-        let removal = Removal {
-            identity: Identity { member: 1, cluster: 7 },
-            own_urls: &["http://a:1".into()],
-            urls: &["http://b:1".into(), "http://c:1".into()],
-            is_stored: false,
-        };
-        let config = config(name, THREE);
-        run(force::check_no_quorum(&config, peers, &removal, &Logger::discard())).is_err()
+    let check = |name, peers: &FakePeers| {
+        let (config, log) = (config(name, THREE), Logger::discard());
+        with_removal(|removal| run(force::check_no_quorum(&config, peers, removal, &log)))
     };
+    let is_refused = |name, peers: &FakePeers| check(name, peers).is_err();
     for (members, running, wanted) in [
         ("abc", "", false),
         ("abc", "b", true),
@@ -269,6 +275,58 @@ fn a_recovery_is_refused_only_beside_a_quorum() {
     }
     assert!(!is_refused("a", &answering("bc", 8, &rows("abc"))), "another cluster");
     assert!(!is_refused("copy", &answering("bc", 7, &rows("abc"))), "a copy");
+    for (members, cause) in [("abc", "They would stop"), ("bc", "has removed member 1.")] {
+        let why = check("a", &answering("bc", 7, &rows(members))).expect_err(members).to_string();
+        assert!(why.contains(cause), "{why}");
+    }
+}
+
+#[test]
+fn a_repeated_force_is_obeyed_beside_a_silent_partner_and_on_a_copy() {
+    let is_obeyed = |name, partner: &str, peers: FakePeers| {
+        let (config, partner) = (config(name, THREE), rows(partner));
+        with_removal(|it| run(force::may_force_again(&config, &peers, it, partner.first())))
+    };
+    assert!(is_obeyed("a", "b", FakePeers::default()));
+    assert!(is_obeyed("a", "b", answering("b", 8, &rows("b"))), "the partner has lost its data");
+    assert!(!is_obeyed("a", "b", answering("b", 7, &rows("ab"))));
+    assert!(!is_obeyed("a", "b", answering("b", 7, &rows("b"))), "the partner has recovered");
+    assert!(!is_obeyed("a", "", FakePeers::default()), "the others may have newer writes");
+    assert!(is_obeyed("copy", "", answering("bc", 7, &rows("abc"))));
+}
+
+#[test]
+fn a_sole_founder_is_refused_only_at_a_peer_url_of_a_cluster_with_a_leader() {
+    fn is_refused(list: &str, called: Option<&str>, peers: &impl Peers) -> bool {
+        let call = |target| {
+            let headers = [
+                ("x-server-from", "2"),
+                ("x-peerurls", "http://b:1"),
+                ("x-etcd-cluster-id", "7"),
+                ("x-raft-to", target),
+            ];
+            let parse = |(name, text): (&str, &str)| {
+                (name.parse().expect("a name"), text.parse().expect("a value"))
+            };
+            Caller::of(&headers.into_iter().map(parse).collect(), 9)
+        };
+        let callers = Vec::from_iter(called.and_then(call));
+        let (config, names, log) = (config("a", list), Table::default(), Logger::discard());
+        run(founder::check_url_is_free(&config, false, &callers, peers, &names, &log)).is_err()
+    }
+    let led = |members| answering("b", 7, &rows(members));
+    let leaderless = || {
+        let mut peers = led("abc");
+        peers.0.remove("http://b:1/downgrade/enabled");
+        peers
+    };
+    let alone = "a=http://other-spelling:1";
+    assert!(is_refused(THREE, None, &led("abc")));
+    assert!(is_refused(alone, Some("1"), &led("abc")));
+    assert!(is_refused(THREE, None, &ChangingPeers(leaderless(), led("abc"), OnceCell::new())));
+    assert!(!is_refused(THREE, Some("1"), &leaderless()));
+    assert!(!is_refused(THREE, Some("1"), &led("bc")), "the cluster has removed the member");
+    assert!(!is_refused(THREE, Some("1"), &FakePeers::default()), "silence is no evidence");
 }
 
 #[test]
@@ -285,7 +343,7 @@ fn a_sole_voter_is_refused_only_beside_a_cluster_in_which_it_has_never_run() {
     let is_refused = |stored, members: &[Member]| {
         let (config, peers) = (config("a", THREE), answering("b", 7, members));
         let (stored, names, log) = (rows(stored), Table::default(), Logger::discard());
-        run(listed::check(&config, &stored, (&peers, "/members"), &names, &log)).is_err()
+        run(listed::check(&config, (&stored, None), (&peers, "/members"), &names, &log)).is_err()
     };
     let mut waiting = rows("abc");
     waiting[0].client_urls.clear();
@@ -299,7 +357,11 @@ fn a_sole_voter_is_refused_only_beside_a_cluster_in_which_it_has_never_run() {
     let (config, names, log) = (config("a", THREE), Table::default(), Logger::discard());
     for (stored, running) in [(&rows("a")[..], "bc"), (&founders[..1], "b")] {
         let peers = answering(running, 7, &founders);
-        assert!(run(listed::check(&config, stored, (&peers, "/members"), &names, &log)).is_err());
+        let check =
+            |only| run(listed::check(&config, (stored, only), (&peers, "/members"), &names, &log));
+        assert!(check(None).is_err());
+        assert!(check(Some(7)).is_err(), "another survivor of a recovery");
+        assert!(check(Some(8)).is_ok(), "an unrelated cluster at the address of a lost member");
     }
     assert!(!is_refused("a", &rows("a")), "the other member has applied its own removal");
     assert!(!is_refused("aB", &[]), "its learner has no data yet");

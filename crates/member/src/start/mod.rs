@@ -17,10 +17,9 @@ use etch_state::members::Member as MemberRow;
 
 pub use self::running::{Running, Stopped};
 pub use self::settings::{disk, recovery};
-use crate::cluster::founders;
-use crate::cluster::outsider::{self, SoleFounder};
-pub use crate::join::ListCheck;
+use crate::cluster::{founders, outsider};
 use crate::join::{self, Origin, Removal};
+pub use crate::join::{ListCheck, SoleFounder};
 use crate::peers::MemberDialer;
 pub use crate::start_error::{StartError, StartFailure};
 use crate::{damage, defrag, lease_times, report};
@@ -36,6 +35,8 @@ pub struct Startup<'a> {
     is_new: bool,
     /// Whether the log has no entries, although the flags ask for a new cluster.
     has_blank_log: bool,
+    /// Whether `--force-new-cluster` was given, and has had no effect on the existing data.
+    ignores_force: bool,
     /// The members of the cluster that this one joins. It must answer them before it knows them from the log.
     remotes: Vec<MemberRow>,
     /// The peer URLs of the members that a recovery has removed. They may be in the table until the log is applied.
@@ -72,13 +73,6 @@ impl<'a> Startup<'a> {
         if !is_new || config.mode().joins_by_itself() {
             check_not_marked(&recovery, disk.as_ref())?;
         }
-        if recovery.force_new_cluster
-            && !is_new
-            && recovery.was_forced(disk.as_ref()).map_err(|e| e.to_string())?
-        {
-            recovery.force_new_cluster = false;
-            report::force_ignored(log);
-        }
         let has_blank_log = blank_log.is_some();
         let (remotes, removed_peers) = (Vec::new(), Vec::new());
         Ok(Self {
@@ -89,6 +83,7 @@ impl<'a> Startup<'a> {
             dialer,
             is_new,
             has_blank_log,
+            ignores_force: false,
             remotes,
             removed_peers,
         })
@@ -113,6 +108,11 @@ impl<'a> Startup<'a> {
         check_alone: impl Fn(SoleFounder) -> anyhow::Result<()>,
     ) -> Result<Stopped<'a>, StartError> {
         let recovered = self.open(&check_alone)?;
+        self.ignores_force =
+            self.config.force_new_cluster && !recovered.is_new && recovered.forced.is_none();
+        if self.ignores_force {
+            report::force_ignored(self.log);
+        }
         self.check_recovery(&recovered)?;
         let recovery = &self.recovery;
         let log = self.log;
@@ -121,13 +121,19 @@ impl<'a> Startup<'a> {
             report::waits_to_join(&recovery.wal_dir, log);
         }
         let us = recovered.identity.member;
-        if !self.is_new && recovered.founders == [us] {
-            check_alone(SoleFounder { identity: recovered.identity, is_empty: false })?;
+        let is_alone = !self.is_new && recovered.sole_voter_members.is_some();
+        if is_alone && !recovered.member.has_seen_election() {
+            let row = recovered.member.state.members().get(us).cloned();
+            let is_deliberate = !join::lists_others(self.config)
+                && row.is_none_or(|row| report::may_run_at(self.config, &row.peer_urls));
+            if !(is_deliberate && self.config.force_new_cluster) {
+                let (identity, client) = (recovered.identity, self.client());
+                check_alone(SoleFounder { identity, is_empty: false, is_deliberate, client })?;
+            }
         }
         if recovered.founders.len() > 1 {
             if !self.is_new {
-                let client = Client::new(self.dialer.clone());
-                join::check_none_alone(self.config, &client, log)?;
+                join::check_none_alone(self.config, &self.client(), log)?;
             }
             let others = founders::Uncompared {
                 began_empty: recovered.member.state.store().revision() == 1,
@@ -169,11 +175,16 @@ impl<'a> Startup<'a> {
         } else if self.is_new {
             self.find_cluster(check_alone)?;
         }
-        let may_force = |identity: Identity, us: &MemberRow, others: &[MemberRow]| {
-            let urls: Vec<String> = others.iter().flat_map(|m| m.peer_urls.clone()).collect();
-            let own_urls = &us.peer_urls;
-            self.check_no_quorum(&Removal { identity, own_urls, urls: &urls, is_stored: false })
-        };
+        let may_force =
+            |identity, us: &MemberRow, others: &[MemberRow], partner: Option<&MemberRow>| {
+                let urls: Vec<String> = others.iter().flat_map(|m| m.peer_urls.clone()).collect();
+                let own_urls = &us.peer_urls;
+                let removal = Removal { identity, own_urls, urls: &urls, is_stored: false };
+                if self.recovery.was_forced(self.disk.as_ref())? {
+                    return join::may_force_again(self.config, &self.client(), &removal, partner);
+                }
+                self.check_no_quorum(&removal).map(|()| true)
+            };
         self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(e, &self.recovery))
     }
 
@@ -206,7 +217,12 @@ impl<'a> Startup<'a> {
         if removal.urls.is_empty() {
             return Ok(());
         }
-        join::check_no_quorum(self.config, &Client::new(self.dialer.clone()), removal, self.log)
+        join::check_no_quorum(self.config, &self.client(), removal, self.log)
+    }
+
+    /// Returns a new client for one check. Its connections end with the runtime of that check.
+    fn client(&self) -> Client {
+        Client::new(self.dialer.clone())
     }
 
     fn find_cluster(
@@ -216,13 +232,18 @@ impl<'a> Startup<'a> {
         if self.config.initial_cluster_state != "existing" {
             self.recovery.check_no_data_nearby(self.disk.as_ref(), &self.config.own_peer_urls())?;
         }
-        match join::find_cluster(self.config, &Client::new(self.dialer.clone()), self.log)? {
+        match join::find_cluster(self.config, &self.client(), self.log)? {
             Origin::Founded { us, others } => {
                 // Check before creating the data directory, which would prevent joining an
                 // existing cluster that has this member.
                 if others.is_empty() {
-                    let identity = join::founder_identity(&us, &others);
-                    check_alone(SoleFounder { identity, is_empty: true })?;
+                    let (identity, client) = (join::founder_identity(&us, &others), self.client());
+                    check_alone(SoleFounder {
+                        identity,
+                        is_empty: true,
+                        is_deliberate: false,
+                        client,
+                    })?;
                 }
                 (self.recovery.new_member, self.recovery.others) = (us, others);
             }

@@ -12,7 +12,7 @@ use etch_raft_node::{Node, Recovered, Recovery};
 use etch_raft_transport::{Client, Transport};
 use etch_state::members::Member as MemberRow;
 
-use super::{StartError, Startup, settings};
+use super::{ListCheck, StartError, Startup, settings};
 use crate::background::BackgroundPool;
 use crate::clock::{Clock, unix_ms};
 use crate::cluster::ClusterTasks;
@@ -33,8 +33,10 @@ use crate::{Member, damage, lease_times, scrubber};
 pub struct Stopped<'a> {
     /// The shared handle of the member.
     pub member: Arc<Member>,
-    /// If the member is the only voter of a cluster that existed before this start: the member and its learners.
-    pub sole_voter_members: Option<Vec<MemberRow>>,
+    /// The member and its learners, if the member must pass the [`ListCheck`].
+    sole_voter_members: Option<Vec<MemberRow>>,
+    /// Whether the cluster has removed members since its creation or restore.
+    has_shrunk: bool,
     config: &'a etch_config::Config,
     node: Node<Caller>,
     log_writer: LogWriter,
@@ -56,6 +58,7 @@ impl<'a> Stopped<'a> {
         let log = startup.log;
         let us = identity.member;
         let clock = Clock::start();
+        let has_seen_election = member.has_seen_election();
         let node =
             Node::new(settings::node(config, startup.recovery.memory, us), member, unix_ms());
         let state = node.state();
@@ -83,20 +86,23 @@ impl<'a> Stopped<'a> {
             log: log.clone(),
             v2_warning: Once::new(),
         };
-        let Startup { dialer, remotes, removed_peers, recovery, .. } = startup;
+        let Startup { dialer, remotes, removed_peers, recovery, ignores_force, .. } = startup;
         let transport =
             Transport::new(settings::transport(config, identity), Arc::new(link), dialer.clone());
         // The table has the members that a recovery has removed until the log is applied. A recovered copy must not
         // connect to those members.
         let mut rows: Vec<MemberRow> = state.members().iter().cloned().collect();
+        let is_kept = |row: &MemberRow| kept.as_ref().is_none_or(|kept| kept.contains(&row.id));
+        let has_removed = state.members().removed().next().is_some() || !rows.iter().all(is_kept);
+        let has_shrunk = has_seen_election && has_removed;
         rows.retain(|row| {
-            let is_kept = kept.as_ref().is_none_or(|kept| kept.contains(&row.id));
-            is_kept || !row.peer_urls.iter().any(|url| removed_peers.contains(url))
+            is_kept(row) || !row.peer_urls.iter().any(|url| removed_peers.contains(url))
         });
         for row in rows.iter().filter(|row| row.id != us && config.mode().is_member()) {
             transport.set_peer(row.id, row.peer_urls.clone());
         }
-        let sole_voter_members = kept.map(|_| rows);
+        let needs_check = kept.is_some() && (!has_shrunk || !removed_peers.is_empty());
+        let sole_voter_members = needs_check.then_some(rows);
         for row in remotes.into_iter().filter(|row| row.id != us) {
             transport.add_remote(row.id, row.peer_urls.clone());
             // As in etcd, a joining member opens its streams at once. It then gets the log even if
@@ -135,6 +141,7 @@ impl<'a> Stopped<'a> {
             },
             election_ms: config.election_timeout,
             avoids_leadership: config.avoid_leadership,
+            ignores_force,
             request_timeout_ms: config.request_timeout_ms(),
             clock,
             log: log.clone(),
@@ -152,7 +159,22 @@ impl<'a> Stopped<'a> {
         let log_writer = LogWriter::new(wal, snapshots.clone(), max_wals);
         let backend = Arc::clone(&member.backend);
         let committer = Committer { member: us, backend, snapshots, max_snapshots: snap::KEEP };
-        Ok(Self { member, sole_voter_members, config, node, log_writer, committer, received })
+        Ok(Self {
+            member,
+            sole_voter_members,
+            has_shrunk,
+            config,
+            node,
+            log_writer,
+            committer,
+            received,
+        })
+    }
+
+    /// Returns the check of a sole voter whose flags list other members, or `None` if the member needs no such check.
+    pub fn list_check(&self) -> Option<ListCheck<'_>> {
+        let rows = self.sole_voter_members.as_deref()?;
+        ListCheck::new(self.config, &self.member, rows, self.has_shrunk)
     }
 
     /// Starts the threads. The outcomes of each network thread's calls go to its mailbox. The caller must run the

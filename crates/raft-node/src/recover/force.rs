@@ -17,11 +17,14 @@ use prost::Message as _;
 
 use super::directory::exists;
 use super::reopen::commit_index;
-use super::{Identity, RecoverError, Recovery, conf_change};
+use super::{Identity, MemberParts, RecoverError, Recovery, conf_change};
 use crate::comparison::{OUTVOTED, OUTVOTED_TEXT};
 
-/// Decides whether a member may be forced into a new cluster. It gets the member, and those that would be removed.
-pub(super) type ForceCheck<'a> = &'a dyn Fn(Identity, &Member, &[Member]) -> anyhow::Result<()>;
+/// Decides whether `--force-new-cluster` is obeyed (`true`), ignored (`false`) or refused. It gets the member, the
+/// members that would be removed, and the member's partner: the other voter, if the cluster has exactly these two voters
+/// at the end of the log. Such a cluster has acknowledged no write that this member lacks.
+pub(super) type ForceCheck<'a> =
+    &'a dyn Fn(Identity, &Member, &[Member], Option<&Member>) -> anyhow::Result<bool>;
 
 /// What `--force-new-cluster` has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,9 +39,16 @@ pub struct Forced {
     pub removed: Vec<Member>,
 }
 
+impl MemberParts {
+    /// Whether the member has seen an election. A new or restored log begins in term 1, and its first leader has term 2.
+    pub fn has_seen_election(&self) -> bool {
+        self.log.first_hard_state().term > 1
+    }
+}
+
 impl Recovery {
-    /// Removes all other members and commits the whole log, both in `log` and durably in `wal`. After a refusal, the
-    /// WAL is unchanged.
+    /// Removes all other members and commits the whole log, both in `log` and durably in `wal`. Returns `None` if
+    /// `may_force` ignores the flag. In that case, and after a refusal, nothing is changed.
     pub(super) fn force(
         &self,
         disk: &dyn Disk,
@@ -47,58 +57,63 @@ impl Recovery {
         wal: &mut Wal,
         log: &mut wal::Recovered,
         may_force: ForceCheck<'_>,
-    ) -> Result<Forced, RecoverError> {
+    ) -> Result<Option<Forced>, RecoverError> {
+        let us = identity.member;
+        let known_commit = commit_index(state, log);
+        let wal::Recovered { entries, hard_state, .. } = log;
+        let (members, own_removals) = last_members(state, us, known_commit, entries);
+        let others = members.iter().filter(|id| *id != us);
+        let removed: Vec<Member> = others.map(|id| record(id, state, entries)).collect();
+        let voters: Vec<&Member> = removed.iter().filter(|other| members.votes(other.id)).collect();
+        let is_pair = voters.len() == 1 && members.votes(us) && own_removals.is_empty();
+        let partner = voters.first().copied().filter(|_| is_pair);
+        let is_obeyed = may_force(identity, &record(us, state, entries), &removed, partner);
+        if !is_obeyed.map_err(|e| RecoverError::Refused(e.to_string()))? {
+            return Ok(None);
+        }
         if exists(disk, &self.member_dir().join(OUTVOTED))? {
             return Err(RecoverError::Refused(OUTVOTED_TEXT.into()));
         }
-        let known_commit = commit_index(state, log);
-        let wal::Recovered { entries, hard_state, .. } = log;
-        let wal_commit = hard_state.commit();
-        let uncommitted = entries.last().map_or(0, Entry::index).saturating_sub(known_commit);
-        let (from, removed) = self.append_removals(
-            state,
-            identity.member,
-            (known_commit, hard_state.term()),
-            entries,
-        )?;
-        let us = record(identity.member, state, entries);
-        may_force(identity, &us, &removed).map_err(|e| RecoverError::Refused(e.to_string()))?;
+        // This member becomes a voter before the others are removed, since raft needs at least one.
+        let first = self.own_vote(state, us, &members, entries)?;
 
+        let last = entries.last().map_or(known_commit, Entry::index);
+        let term = entries.last().map_or(0, Entry::term).max(hard_state.term()).max(1);
+        for entry in entries.iter_mut().filter(|entry| own_removals.contains(&entry.index())) {
+            *entry =
+                Entry::typed(EntryType::EntryNormal, entry.term(), entry.index(), Bytes::new());
+        }
+        let removal = |m: &Member| {
+            ConfChange::of(0, ConfChangeType::ConfChangeRemoveNode, m.id, Bytes::new())
+        };
+        let append = |(change, index): (ConfChange, u64)| {
+            let data = Bytes::from(change.encode_to_vec());
+            Entry::typed(EntryType::EntryConfChange, term, index, data)
+        };
+        let changes = first.into_iter().chain(removed.iter().map(removal));
+        entries.extend(changes.zip(last + 1..).map(append));
+
+        let wal_commit = hard_state.commit();
         let commit = entries.last().map_or(known_commit, Entry::index);
-        let term = entries.last().map_or(0, Entry::term).max(hard_state.term());
         *hard_state = raftpb::HardState::of(term, hard_state.vote(), commit);
+        let from = own_removals.first().copied().unwrap_or(last + 1);
         let changed = entries.iter().filter(|entry| entry.index() >= from).cloned().collect();
         wal.append(&wal::Batch { entries: changed, hard_state: Some(*hard_state) })?;
         wal.sync()?;
-        Ok(Forced { wal_commit, commit, uncommitted, removed })
+        let uncommitted = last.saturating_sub(known_commit);
+        Ok(Some(Forced { wal_commit, commit, uncommitted, removed }))
     }
 
-    /// Appends the removal of all other members to `entries`, of which those up to `commit` are known to be committed.
-    /// Returns the index from which `entries` differ from the WAL, and the removed members.
+    /// Returns the change that makes this member a voter, unless it is a voter among `members`.
     ///
     /// A member whose own removal is committed cannot begin a new cluster, since a removed id is never accepted again.
-    fn append_removals(
+    fn own_vote(
         &self,
         state: &State,
         us: u64,
-        (commit, term): (u64, u64),
-        entries: &mut Vec<Entry>,
-    ) -> Result<(u64, Vec<Member>), RecoverError> {
-        let (voters, learners) = state.members().voters_and_learners();
-        let mut members = Configuration::new(&raftpb::ConfState::simple(voters, learners));
-        let last = entries.last().map_or(commit, Entry::index);
-        let mut changed_from = last + 1;
-        for entry in entries.iter_mut().filter(|entry| entry.index() > state.index()) {
-            let Some(change) = conf_change(entry) else { continue };
-            let index = entry.index();
-            // An uncommitted removal of another member is repeated below: apply refuses it if that is the last voter.
-            if index <= commit || change.r#type() != ConfChangeType::ConfChangeRemoveNode {
-                members.change(&change);
-            } else if change.node_id() == us {
-                *entry = Entry::typed(EntryType::EntryNormal, entry.term(), index, Bytes::new());
-                changed_from = changed_from.min(index);
-            }
-        }
+        members: &Configuration,
+        entries: &[Entry],
+    ) -> Result<Option<ConfChange>, RecoverError> {
         let is_member = members.iter().any(|id| id == us);
         if !is_member && (members.has_had(us) || state.members().is_removed(us)) {
             return Err(RecoverError::Refused(format!(
@@ -107,8 +122,7 @@ impl Recovery {
             )));
         }
         let with_vote = |context| ConfChange::of(0, ConfChangeType::ConfChangeAddNode, us, context);
-        // This member becomes a voter before the others are removed, since raft needs at least one.
-        let first = if members.votes(us) {
+        Ok(if members.votes(us) {
             None
         } else if is_member {
             Some(with_vote(Member { id: us, ..Member::default() }.change_context(true)))
@@ -126,21 +140,32 @@ impl Recovery {
         } else {
             // A member that has joined is not in its own table until it has caught up.
             Some(with_vote(Member { id: us, ..self.new_member.clone() }.to_json()))
-        };
-        let others = members.iter().filter(|id| *id != us);
-        let removed: Vec<Member> = others.map(|id| record(id, state, entries)).collect();
-        let removal = |m: &Member| {
-            ConfChange::of(0, ConfChangeType::ConfChangeRemoveNode, m.id, Bytes::new())
-        };
-        let term = entries.last().map_or(0, Entry::term).max(term).max(1);
-        let append = |(change, index): (ConfChange, u64)| {
-            let data = Bytes::from(change.encode_to_vec());
-            Entry::typed(EntryType::EntryConfChange, term, index, data)
-        };
-        let changes = first.into_iter().chain(removed.iter().map(removal));
-        entries.extend(changes.zip(last + 1..).map(append));
-        Ok((changed_from, removed))
+        })
     }
+}
+
+/// Returns the members at the end of the log, and the indexes of the uncommitted removals of `us`. The entries up to
+/// `commit` are known to be committed.
+///
+/// An uncommitted removal does not count: the member may still vote, and apply refuses to remove the last voter.
+fn last_members(
+    state: &State,
+    us: u64,
+    commit: u64,
+    entries: &[Entry],
+) -> (Configuration, Vec<u64>) {
+    let (voters, learners) = state.members().voters_and_learners();
+    let mut members = Configuration::new(&raftpb::ConfState::simple(voters, learners));
+    let mut own_removals = Vec::new();
+    for entry in entries.iter().filter(|entry| entry.index() > state.index()) {
+        let Some(change) = conf_change(entry) else { continue };
+        if entry.index() <= commit || change.r#type() != ConfChangeType::ConfChangeRemoveNode {
+            members.change(&change);
+        } else if change.node_id() == us {
+            own_removals.push(entry.index());
+        }
+    }
+    (members, own_removals)
 }
 
 /// A member's record, with the newest peer URLs: its addition or an update may be only in the log.

@@ -61,12 +61,15 @@ impl Recovery {
         }
 
         let durable_commit = log.hard_state.commit();
-        let forced = if let Some(may_force) = force {
-            Some(self.force(disk.as_ref(), identity, &state, &mut wal, &mut log, may_force)?)
-        } else {
-            self.check_membership(&state, identity.member, configuration.as_ref())?;
-            None
+        let forced = match force {
+            Some(check) => {
+                self.force(disk.as_ref(), identity, &state, &mut wal, &mut log, check)?
+            }
+            None => None,
         };
+        if forced.is_none() {
+            self.check_membership(&state, identity.member, configuration.as_ref())?;
+        }
         // A log begins in term 1, and its first leader has term 2.
         let is_founding = log.hard_state.term().max(at.term()) == 1 && forced.is_none();
         Ok(Recovered {

@@ -407,7 +407,15 @@ fn a_forced_new_cluster_keeps_the_entries_behind_the_commit_index() {
         let forced = Recovery { force_new_cluster: true, ..recovery() };
         // Only the WAL is changed by this start, so the next one shows what it has written there.
         let disk = world.disk.crash(Crash::LoseAll);
-        let opened = forced.open(&(Arc::new(disk.clone()) as Arc<dyn Disk>)).expect(case);
+        let shared = Arc::new(disk.clone()) as Arc<dyn Disk>;
+        // A check that ignores the flag leaves the log alone. Only a cluster of two voters gives it a partner.
+        let has_partner = matches!(case, "the leader is removed" | "a learner is promoted");
+        let ignored = forced.open_checked(&shared, &|_, _, _, partner| {
+            assert_eq!(partner.map(|it| it.id), has_partner.then_some(leader.id), "{case}");
+            Ok(false)
+        });
+        assert_eq!(ignored.expect(case).forced, None);
+        let opened = forced.open(&shared).expect(case);
         let done = opened.forced.clone().expect(case);
         let is_leader = |m: &Member| (m.id, &m.peer_urls) == (leader.id, &leader.peer_urls);
         assert!(done.uncommitted == 3 && done.removed.iter().any(is_leader), "{case}: {done:?}");

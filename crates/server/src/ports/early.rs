@@ -12,7 +12,7 @@ use etch_config::Config;
 use etch_member::Member;
 use etch_member::cluster::corruption;
 use etch_member::cluster::routes::HASH;
-use etch_member::start::{ListCheck, StartError, Stopped};
+use etch_member::start::{StartError, Stopped};
 use etch_os::logging::Logger;
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_transcode::{Http1Limits, serve_http1};
@@ -30,19 +30,12 @@ use crate::http::error;
 /// ended.
 const REQUEST_GRACE: Duration = Duration::from_secs(1);
 
-/// Runs the [`ListCheck`] if the member is the only voter of its cluster.
+/// Asks the other members in the flags, if the member is the only voter of its cluster.
 ///
 /// # Errors
 /// Another member in the flags runs as a separate cluster.
-pub fn check_listed(
-    config: &Config,
-    stopped: &Stopped<'_>,
-    listeners: &[Arc<Listener>],
-) -> anyhow::Result<()> {
-    let rows = stopped.sole_voter_members.as_deref();
-    let Some(check) = rows.and_then(|rows| ListCheck::new(config, &stopped.member, rows)) else {
-        return Ok(());
-    };
+pub fn check_listed(stopped: &Stopped<'_>, listeners: &[Arc<Listener>]) -> anyhow::Result<()> {
+    let Some(check) = stopped.list_check() else { return Ok(()) };
     let handler = |request: Request<Bytes>| ready(check.answer(request.uri()));
     serve_during(check.run(), listeners, &stopped.member.log, handler)?
 }

@@ -1,7 +1,8 @@
 //! Before a member bootstraps a cluster alone, it listens for a running cluster that already has it as a member. That
 //! happens if it has lost its disk and its flags name only itself, as kubeadm writes them for the first member: it then
 //! has its old ids, and would serve an empty store under them. Its flags name no member to ask, but the others keep
-//! dialing it, with or without a leader. Not here: requests that arrive later (`etch_member::cluster::outsider`).
+//! dialing it, with or without a leader. Callers with other ids are asked whether they have a leader. Not here: requests
+//! that arrive later (`etch_member::cluster::outsider`).
 
 use std::cell::RefCell;
 use std::future::ready;
@@ -12,7 +13,8 @@ use std::time::Duration;
 use anyhow::anyhow;
 use bytes::Bytes;
 use etch_config::{Config, Url};
-use etch_member::cluster::outsider::{Caller, SoleFounder};
+use etch_member::cluster::outsider::Caller;
+use etch_member::start::SoleFounder;
 use etch_os::log_info;
 use etch_os::logging::Logger;
 use http::Request;
@@ -29,38 +31,50 @@ const LOOPBACK_LISTEN_TIME: Duration = Duration::from_millis(300);
 /// timeout, so no pause between their attempts is longer than that timeout.
 const SYN_RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);
 const LISTEN_MARGIN: Duration = Duration::from_millis(500);
+/// The maximum number of callers that are asked for their leader.
+const CALLERS_MAX: usize = 16;
 
 /// Listens for a request that shows this member to be part of a running cluster. Requests get status 503 meanwhile.
 ///
 /// # Errors
-/// Such a request arrived.
+/// Such a request arrived, or the peer URL belongs to a cluster with a leader.
 pub fn check_not_called(
     config: &Config,
-    us: SoleFounder,
+    us: &SoleFounder,
     listeners: &[Arc<Listener>],
     log: &Logger,
 ) -> anyhow::Result<()> {
     let Some(time) = listening_time(config) else { return Ok(()) };
     log_info!(log, "listening for members of an existing cluster before starting a new one", "timeout" => time);
-    let found = RefCell::new(None);
-    let called = Notify::new();
+    let callers = RefCell::new(Vec::new());
+    let known = RefCell::new(None);
+    let is_known = Notify::new();
     let handler = |request: Request<Bytes>| {
-        if let Some(caller) = Caller::of(request.headers(), us.identity.member)
-            && us.is_known_to(&caller)
-        {
-            found.replace(Some(caller));
-            called.notify_one();
+        let mut callers = callers.borrow_mut();
+        match Caller::of(request.headers(), us.identity.member) {
+            Some(caller) if us.is_known_to(&caller, config) => {
+                known.replace(Some(caller));
+                is_known.notify_one();
+            }
+            Some(caller) if callers.len() < CALLERS_MAX && !callers.contains(&caller) => {
+                callers.push(caller);
+            }
+            _ => {}
         }
         ready(None)
     };
-    let wait = async { tokio::time::timeout(time, called.notified()).await.ok() };
-    early::serve_during(wait, listeners, log, handler)?;
-    let Some(caller) = found.take() else { return Ok(()) };
+    let check = async {
+        if tokio::time::timeout(time, is_known.notified()).await.is_ok() {
+            return Ok(());
+        }
+        us.check_url_is_free(config, &callers.take(), log).await
+    };
+    let checked = early::serve_during(check, listeners, log, handler)?;
+    let Some(caller) = known.take() else { return checked };
     Err(anyhow!(
         "member {:x} has already been bootstrapped: {caller} has it in cluster {:x}, and its data is not in {}. \
          Remove it from the cluster, add it again, and start it on an empty directory with \
-         --initial-cluster-state=existing. To begin a new cluster instead, stop the old members, or use another \
-         --initial-cluster-token (also for the restore of a snapshot)",
+         --initial-cluster-state=existing. To begin a new cluster instead, stop the old members first",
         us.identity.member,
         caller.cluster,
         config.data_dir

@@ -25,7 +25,7 @@ pub fn start(
     let Process { config, log, .. } = &**process;
     let stopped = startup.with_config(config).recover(|us| {
         if let Deployment::General = deployment {
-            founder::check_not_called(config, us, &listeners, log)?;
+            founder::check_not_called(config, &us, &listeners, log)?;
         }
         #[cfg(feature = "archive")]
         if us.is_empty {
@@ -33,6 +33,6 @@ pub fn start(
         }
         Ok(())
     })?;
-    early::check_listed(config, &stopped, &listeners)?;
+    early::check_listed(&stopped, &listeners)?;
     run::serve(config, stopped, listeners, Role::Manual(Arc::clone(process)), deployment, on_event)
 }
