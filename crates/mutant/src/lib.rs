@@ -77,6 +77,7 @@ mutants! {
     CompactionNotResumed "A restart forgets an interrupted compaction, so reads miss what it has deleted (etcd 19179)"
     IndexBeforeData "The applied index is saved before the data of its entries (etcd 13766)"
     NoopIndexNotSaved "Entries that change nothing do not advance the saved index (etcd 13937)"
+    StampOfEarlierRequest "The database's stamp has the ID of an earlier request, so a start refuses the member's own log"
     TornRecordAccepted "A log record with a missing sector is accepted (etcd 6515)"
     TornRecordIsFatal "A log record with a missing sector prevents the start (etcd 6378)"
     UnsyncedSegmentName "The directory is not synced after a new log segment gets its name (etcd 6368)"

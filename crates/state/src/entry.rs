@@ -34,6 +34,12 @@ impl Entry {
     }
 }
 
+/// Returns the ID of the request in an entry's data, as the database's stamp records it.
+pub fn request_id(data: &Bytes) -> Option<u64> {
+    let request = || old_request::read(data).or_else(|| decode_entry(data).ok());
+    (!data.is_empty()).then(request).flatten().map(|request| request.id)
+}
+
 /// Returns an upper bound on the work to apply an entry now, including the stored values that it
 /// reads. Returns `None` unless the entry is a lease grant or touches only single keys at the
 /// newest revision.

@@ -34,7 +34,7 @@ pub mod watch;
 mod work;
 
 pub use apply::{Applied, Effect};
-pub use entry::{changed_lease, point_request_work};
+pub use entry::{changed_lease, point_request_work, request_id};
 pub use install::{Incoming, Replaced};
 pub use old_request::{is_old_request, writes_v2_content};
 pub use quota::Quota;

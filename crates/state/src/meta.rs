@@ -5,7 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 use etch_disk::backend::{Bucket, Snapshot};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::version::{ETCD, Version};
 
@@ -15,10 +15,11 @@ pub(crate) const CONF_STATE: &[u8] = b"confState";
 pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
 /// Raft's configuration, in the JSON of the `meta` bucket.
-#[derive(Serialize)]
-struct ConfStateRow {
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConfStateRow {
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    voters: Vec<u64>,
+    pub voters: Vec<u64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     learners: Vec<u64>,
     auto_leave: bool,
@@ -49,7 +50,7 @@ pub(crate) fn number(snapshot: &Snapshot, key: &[u8]) -> io::Result<u64> {
 
 /// Rejects a file with a newer storage version, which may hold data that this release does not
 /// understand.
-pub(crate) fn check_version(snapshot: &Snapshot) -> io::Result<()> {
+pub fn check_version(snapshot: &Snapshot) -> io::Result<()> {
     let Some(value) = snapshot.get(Bucket::Meta, STORAGE_VERSION)? else { return Ok(()) };
     let text = String::from_utf8_lossy(value);
     let version: Version =

@@ -17,8 +17,10 @@ use prost::Message as _;
 use crate::auth::changes_auth;
 pub use crate::auth::enable_root;
 use crate::members::{Member, Members, key_of};
+pub use crate::meta::check_version;
 use crate::meta::{
-    CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json, damaged, number,
+    CONF_STATE, CONSISTENT_INDEX, ConfStateRow, STORAGE_VERSION, TERM, conf_state_json, damaged,
+    number,
 };
 use crate::mvcc::{self, Revision};
 use crate::version::Version;
@@ -41,6 +43,7 @@ pub fn new_cluster(
     let voters: Vec<u64> = members.iter().map(|m| m.id).collect();
     batch.put(Bucket::Meta, CONF_STATE, conf_state_json(&voters, &[]));
     set_consistent_index(&mut batch, index);
+    batch.set_stamp(None);
     batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));
     Ok(batch)
 }
@@ -206,6 +209,9 @@ pub fn import(snapshot: &Snapshot, keys: &[KeyValue], index: u64) -> io::Result<
     }
     if index > consistent_index(snapshot)? {
         set_consistent_index(&mut batch, index);
+        // The next start takes the term of that entry from the log.
+        batch.delete(Bucket::Meta, TERM);
+        batch.set_stamp(None);
     }
     Ok(batch)
 }
@@ -243,6 +249,13 @@ pub fn set_storage_version(batch: &mut Batch, version: Version) {
 pub fn note_snapshot(batch: &mut Batch, voters: &[u64], learners: &[u64], term: u64) {
     batch.put(Bucket::Meta, CONF_STATE, conf_state_json(voters, learners));
     batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));
+}
+
+/// The voters in the file's copy of raft's configuration. Empty if that row is missing or cannot be read.
+pub fn noted_voters(snapshot: &Snapshot) -> Vec<u64> {
+    let row = snapshot.get(Bucket::Meta, CONF_STATE).ok().flatten();
+    let row = row.and_then(|row| serde_json::from_slice::<ConfStateRow>(row).ok());
+    row.map(|row| row.voters).unwrap_or_default()
 }
 
 /// The term of the last entry that the file holds; 0 where it was written by etcd 3.4 or older.

@@ -10,7 +10,7 @@ use std::sync::{Arc, RwLock};
 use bytes::Bytes;
 use etch_api::Error;
 use etch_api::pb::raftpb::{self, ConfChange, EntryType};
-use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot};
+use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot, Stamp};
 use etch_disk::fs::Disk;
 use etch_mutant::mutant;
 
@@ -64,6 +64,8 @@ pub struct State {
     term: u64,
     /// The applied index and term when `take_commit` was last called.
     noted: (u64, u64),
+    /// The last request that was applied since `take_commit` was last called.
+    stamp: Option<Stamp>,
     /// The size in bytes of the batch that is being committed to the B+tree, or 0 if no commit is running.
     committing: usize,
     /// The read error that keeps the next log entry from being applied, if any.
@@ -161,6 +163,7 @@ impl State {
             index,
             term,
             noted: (index, term),
+            stamp: None,
             committing: 0,
             stall: None,
             is_detached: false,
@@ -172,6 +175,7 @@ impl State {
     /// Sets the applied index and term to those of the file.
     pub(crate) fn begin_at(&mut self, index: u64, term: u64) {
         (self.index, self.term, self.noted) = (index, term, (index, term));
+        self.stamp = None;
         self.stall = None;
         self.shared.tables.auth.begin(self.writer.pending_mut());
         self.measure();
@@ -300,6 +304,9 @@ impl State {
                     break;
                 }
                 done.push(applied);
+                let mut id = request.id;
+                mutant!(StampOfEarlierRequest, id = self.stamp.map_or(id, |old| old.request));
+                self.stamp = Some(Stamp { index, request: id });
             }
             (self.index, self.term) = (index, term);
             if done.last().is_some_and(|last| last.effect == Effect::AlarmsChanged) {
@@ -404,6 +411,9 @@ impl State {
         if saves_index {
             batch.put(Bucket::Meta, CONSISTENT_INDEX, Bytes::copy_from_slice(&index.to_be_bytes()));
             batch.put(Bucket::Meta, TERM, Bytes::copy_from_slice(&term.to_be_bytes()));
+        }
+        if let Some(stamp) = self.stamp.take() {
+            batch.set_stamp(Some(stamp));
         }
         if let Some(version) = storage {
             batch.put(Bucket::Meta, STORAGE_VERSION, version.to_string().into());

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Bucket;
+use super::{Bucket, Stamp};
 
 /// The length of the longest key that is stored inline, without an allocation.
 const INLINE: usize = 30;
@@ -78,6 +78,8 @@ pub struct Batch {
     writes: [Vec<Write>; Bucket::ALL.len()],
     len: usize,
     bytes: usize,
+    /// The value that replaces the stamp, or `None` to keep the stamp.
+    pub(super) stamp: Option<Option<Stamp>>,
 }
 
 impl Batch {
@@ -107,9 +109,14 @@ impl Batch {
         self.writes[bucket as usize].push(Write { key, value });
     }
 
-    /// True if there is no write.
+    /// Replaces the database's stamp, or erases it. A commit keeps the stamp otherwise.
+    pub fn set_stamp(&mut self, stamp: Option<Stamp>) {
+        self.stamp = Some(stamp);
+    }
+
+    /// True if a commit would change nothing.
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.len == 0 && self.stamp.is_none()
     }
 
     /// Returns the number of writes, including repeated writes to the same key.
@@ -144,6 +151,7 @@ impl Batch {
         }
         self.len = 0;
         self.bytes = 0;
+        self.stamp = None;
     }
 
     /// Returns the last write to `key` in this batch, or `Some(None)` if that write is a deletion.

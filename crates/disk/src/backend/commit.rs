@@ -46,6 +46,7 @@ impl Writer {
         moves: Moves,
     ) -> io::Result<(Root, Committed)> {
         batch.sort();
+        let stamp = batch.stamp.unwrap_or(base.meta.stamp);
         let mut work = gather(batch)?;
         let (oldest, _) = self.readers();
         let expected = (batch.bytes() / self.page_size) as u64;
@@ -70,6 +71,7 @@ impl Writer {
         }
         self.buf = buf;
         let (meta, pages) = result.inspect_err(|_| self.space.rollback())?;
+        let meta = Meta { stamp, ..meta };
         // From here on, an error leaves the file in an unknown state.
         self.file.sync().inspect_err(|e| self.broken = Some(e.into()))?;
         self.write_meta(base, meta)?;

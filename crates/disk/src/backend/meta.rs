@@ -12,11 +12,36 @@ const LEN: usize = 64;
 /// and is followed by a copy of the meta checksum. bbolt writes zeros there.
 const SEAL: &[u8; 8] = b"etchsum1";
 const SEAL_AT: std::ops::Range<usize> = HEADER + LEN..HEADER + LEN + 16;
+/// The [`Stamp`] follows the seal, with a checksum that also covers the meta checksum. bbolt writes zeros there.
+const STAMP_AT: std::ops::Range<usize> = SEAL_AT.end..SEAL_AT.end + 24;
 /// The page id that says "no free list in the file".
 pub(super) const NO_FREELIST: u64 = u64::MAX;
 const MIN_PAGE: usize = 1024;
 /// The largest page size. A larger page could hold more elements than its header can count.
 const MAX_PAGE: usize = 1 << 20;
+
+/// Identifies the last request that a database has applied, and with it the log that the database has followed.
+///
+/// Other programs write each meta page from zeros. Their commits erase the stamp, so a stamp is never outdated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stamp {
+    /// The index of the request's log entry, or 0 if a member has started on the database and has applied no request.
+    pub index: u64,
+    /// The ID of the request.
+    pub request: u64,
+}
+
+impl Stamp {
+    fn encode(self, meta_sum: u64) -> Vec<u8> {
+        let sum = fnv1a([meta_sum, self.index, self.request].map(u64::to_le_bytes).as_flattened());
+        [self.index, self.request, sum].map(u64::to_le_bytes).concat()
+    }
+
+    fn decode(bytes: &[u8], meta_sum: u64) -> Option<Self> {
+        let stamp = Self { index: u64_at(bytes, 0)?, request: u64_at(bytes, 8)? };
+        (stamp.encode(meta_sum) == bytes).then_some(stamp)
+    }
+}
 
 /// The fields of a bbolt meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +55,7 @@ pub(super) struct Meta {
     pub high: u64,
     pub txid: u64,
     pub is_sealed: bool,
+    pub stamp: Option<Stamp>,
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {
@@ -65,6 +91,7 @@ impl Meta {
             high: u64_in(40),
             txid: u64_in(48),
             is_sealed: page.get(SEAL_AT) == Some(&[SEAL, &body[56..]].concat()),
+            stamp: page.get(STAMP_AT).and_then(|bytes| Stamp::decode(bytes, u64_in(56))),
         };
         meta.check().map(|()| meta)
     }
@@ -112,6 +139,9 @@ impl Meta {
         if self.is_sealed {
             page[SEAL_AT].copy_from_slice(&[*SEAL, sum.to_le_bytes()].concat());
         }
+        if let Some(stamp) = self.stamp {
+            page[STAMP_AT].copy_from_slice(&stamp.encode(sum));
+        }
         page
     }
 
@@ -147,7 +177,7 @@ impl Meta {
     }
 
     fn read_at(file: &dyn File, at: u64) -> io::Result<Result<Self, &'static str>> {
-        let mut buf = [0; SEAL_AT.end];
+        let mut buf = [0; STAMP_AT.end];
         let mut done = 0;
         while done < buf.len() {
             match file.read_at(&mut buf[done..], at + done as u64)? {
@@ -172,6 +202,7 @@ mod tests {
         high: 9,
         txid: 5,
         is_sealed: true,
+        stamp: Some(Stamp { index: 11, request: 13 }),
     };
 
     #[test]
@@ -186,6 +217,15 @@ mod tests {
             let mut bad = page.clone();
             bad[HEADER + bit / 8] ^= 1 << (bit % 8);
             assert!(Meta::parse(&bad).is_err(), "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_stamp_is_no_stamp() {
+        for bit in STAMP_AT.start * 8..STAMP_AT.end * 8 {
+            let mut page = META.page(0);
+            page[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Meta::parse(&page), Ok(Meta { stamp: None, ..META }), "bit {bit}");
         }
     }
 

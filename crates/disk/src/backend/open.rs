@@ -107,11 +107,17 @@ impl Bolt {
 /// Opens a database read-only and without a lock, for offline tools. No process may be writing to
 /// it. Only data that is read is verified; [`Snapshot::check`] verifies the whole file.
 pub fn open_read_only(disk: &dyn Disk, path: &Path) -> io::Result<Snapshot> {
+    open_read_only_with(disk, path, Checks::Strict)
+}
+
+/// Like [`open_read_only`], but [`Checks::Off`] skips the checksums.
+pub fn open_read_only_with(disk: &dyn Disk, path: &Path, checks: Checks) -> io::Result<Snapshot> {
     let file = disk.open(path, Open::Read)?;
     let meta = Meta::read(&*file).map_err(|e| in_file(e, path))?;
     let map = file.map(file.len()?)?;
-    let root = Root::new(SharedFile::new(&file, true), map, meta, PageUsage::default())
-        .map_err(|e| in_file(e, path))?;
+    let root =
+        Root::new(SharedFile::new(&file, checks != Checks::Off), map, meta, PageUsage::default())
+            .map_err(|e| in_file(e, path))?;
     Ok(Snapshot::new(Arc::new(root)))
 }
 
@@ -164,6 +170,7 @@ fn first_pages(page_size: usize) -> io::Result<Vec<u8>> {
         high: 4,
         txid,
         is_sealed: true,
+        stamp: None,
     };
     Meta::parse(&meta(0).page(0))
         .map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;

@@ -353,6 +353,11 @@ impl Snapshot {
         Ok(Some(Position::new(view, Some(start))))
     }
 
+    /// Returns the stamp, unless another program has made the last commit.
+    pub fn stamp(&self) -> Option<super::Stamp> {
+        self.root.meta.stamp
+    }
+
     /// Returns the size of the database in bytes, including free pages, as etcd reports it.
     pub fn size(&self) -> u64 {
         self.root.meta.len()

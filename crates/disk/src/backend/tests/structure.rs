@@ -85,6 +85,7 @@ fn create(disk: &dyn Disk, path: &Path) -> Arc<dyn File> {
         high: 64,
         txid: 0,
         is_sealed: false,
+        stamp: None,
     };
     let file = disk.open(path, Open::Create).unwrap();
     file.set_len(meta.len()).unwrap();
