@@ -15,6 +15,7 @@ use etch_config::Config;
 use etch_disk::backend::Damage;
 use etch_os::{log_error, log_info, log_warn};
 use etch_raft_node::Initiator;
+use etch_raft_node::directory::DAMAGE_ADVICE;
 use etch_state::mvcc::{Revision, salvage};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -24,10 +25,6 @@ use crate::auto_join::{member_status, probe};
 use crate::inbox::Command;
 use crate::lifecycle::Fatal;
 use crate::refusal::Cause;
-
-/// The advice in error messages about a database that is too damaged to run on.
-pub const ADVICE: &str = "If other members are intact, replace this one; with --auto-join it does that itself. Otherwise \
-    restore a backup, or save the intact keys with `etchutl salvage` and restore those";
 
 /// How often a damaged member probes the other members for an intact voter.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
@@ -121,7 +118,7 @@ fn set_refusal(member: &Member, refuses: bool) {
 /// voter or integrity checks are off.
 fn give_up(member: &Member) {
     let cause = member.backend.damage().last().map(|last| format!(" ({last})")).unwrap_or_default();
-    let why = format!("a write needs a damaged part of the database{cause}. {ADVICE}");
+    let why = format!("a write needs a damaged part of the database{cause}. {DAMAGE_ADVICE}");
     log_error!(member.log, "the member cannot go on", "error" => why);
     member.lifecycle.fail(Fatal::Storage(why));
 }

@@ -16,6 +16,7 @@ mod config;
 mod consensus;
 mod convert;
 pub mod corruption;
+pub mod directory;
 pub mod driver;
 mod elections;
 mod install;
@@ -61,8 +62,8 @@ pub use node::Node;
 pub use output::{Commit, LogWrite, MemberChange, Note, Output, Role, SaveSnapshot, SendSnapshot};
 pub use parts::Connection;
 pub use recover::{
-    DIVERGED, Forced, Identity, MemberParts, REPLACE, RecoverError, Recovered, Recovery,
-    SnapshotFile, data_nearby, forget_removed_peers,
+    Forced, Identity, MemberParts, RecoverError, Recovered, Recovery, SnapshotFile, data_nearby,
+    forget_removed_peers,
 };
 pub use status::{Progress, RaftStatus};
 pub use transfers::Initiator;

@@ -1,13 +1,12 @@
-//! Opens a data directory: finds its files, checks that they belong together, and builds the
-//! member's parts from them. Until everything was checked, nothing is changed except a torn tail of
-//! the WAL.
+//! Opens a data directory, and builds the member's parts from its files. Nothing is changed until the
+//! [report](crate::directory) allows the start.
 
 mod alone;
-mod checks;
 mod copy;
 mod create;
 mod directory;
 mod error;
+mod finish;
 mod force;
 mod inspect;
 mod markers;
@@ -28,26 +27,24 @@ use etch_disk::snap::Snapshotter;
 use etch_disk::wal::{self, Torn, Wal, WalError};
 use etch_state::configuration::Difference;
 use etch_state::members::{Member, cluster_id};
-use etch_state::version::Version;
-use etch_state::{State, StateConfig};
+use etch_state::{State, StateConfig, offline};
 use prost::Message as _;
 use raft::eraftpb::{ConfState, HardState};
 
+pub(crate) use self::alone::RECOVERED;
 pub use self::create::SnapshotFile;
-use self::directory::exists;
-pub use self::directory::{DIVERGED, REPLACE};
+pub(crate) use self::directory::exists;
 pub use self::error::RecoverError;
+pub(crate) use self::error::at;
 use self::force::ForceCheck;
 pub use self::force::Forced;
 pub use self::markers::forget_removed_peers;
 pub use self::nearby::data_nearby;
 use crate::convert::entry_to_raft;
+use crate::directory::{Database, Kind, Purpose, Report};
 use crate::log::Log;
 use crate::memory::{Dropped, MemoryShares};
 use crate::restore::addition;
-
-/// The first cluster version whose members take raft's configuration from the B+tree.
-const MEMBERS_FROM_TABLE: Version = Version { major: 3, minor: 7, patch: 0 };
 
 /// The location of the files, and how to create them if there are none.
 #[derive(Clone, Debug)]
@@ -93,7 +90,7 @@ pub struct Identity {
 
 impl Identity {
     /// Decodes the metadata of a WAL.
-    fn decode(metadata: &[u8]) -> Result<Self, RecoverError> {
+    pub(crate) fn decode(metadata: &[u8]) -> Result<Self, RecoverError> {
         let ids = Metadata::decode(metadata).map_err(|e| {
             RecoverError::Mismatch(format!("the WAL's metadata cannot be read: {e}"))
         })?;
@@ -128,13 +125,6 @@ pub struct Recovered {
     pub founders: Vec<u64>,
 }
 
-impl Recovered {
-    fn unless_removed(self) -> Result<Self, RecoverError> {
-        let is_removed = self.member.state.members().is_removed(self.identity.member);
-        if is_removed { Err(RecoverError::Removed) } else { Ok(self) }
-    }
-}
-
 /// The input of [`Node::new`](crate::Node::new).
 pub struct MemberParts {
     /// The replicated state, as the B+tree holds it.
@@ -161,7 +151,7 @@ pub struct MemberParts {
 #[derive(Clone, Copy)]
 enum Opening<'a> {
     /// Only open the data that a member has stored.
-    Existing,
+    Existing(Purpose),
     /// Also create the log, or force a new cluster if the settings ask for one and the check allows it.
     AsConfigured(ForceCheck<'a>),
 }
@@ -197,60 +187,75 @@ impl Recovery {
         disk: &Arc<dyn Disk>,
         may_force: ForceCheck<'_>,
     ) -> Result<Recovered, RecoverError> {
-        self.load(disk, Opening::AsConfigured(may_force))?.unless_removed()
+        self.load(disk, Opening::AsConfigured(may_force))
     }
 
     /// Opens the directory of a member. It never begins or joins a cluster, and never forces a new one.
     pub fn open_existing(&self, disk: &Arc<dyn Disk>) -> Result<Recovered, RecoverError> {
-        self.load(disk, Opening::Existing)?.unless_removed()
+        self.load(disk, Opening::Existing(Purpose::Start))
     }
 
-    /// Opens the directory, also that of a member that was removed.
     fn load(&self, disk: &Arc<dyn Disk>, opening: Opening<'_>) -> Result<Recovered, RecoverError> {
-        if matches!(opening, Opening::Existing) && self.is_empty(disk.as_ref()) {
-            let why = format!("{} has no data", self.member_dir().display());
-            return Err(RecoverError::Refused(why));
-        }
+        let (purpose, force) = match opening {
+            Opening::Existing(_) if self.is_empty(disk.as_ref()) => {
+                let why = format!("{} has no data", self.member_dir().display());
+                return Err(RecoverError::Refused(why));
+            }
+            Opening::Existing(purpose) => (purpose, None),
+            Opening::AsConfigured(check) => {
+                (Purpose::Start, self.force_new_cluster.then_some(check))
+            }
+        };
+        // Only `force` knows whether the flag is obeyed, so it asks the report again.
+        let check = |report: &Report| match force {
+            Some(_) if report.allows(Purpose::Recover).is_ok() => Ok(()),
+            _ => report.allows(purpose),
+        };
         self.remove_half_created(disk.as_ref())?;
-        let has_wal = self.has_wal(disk.as_ref())?;
-        if has_wal {
-            self.finish_alone(disk)?;
-        }
-        let has_database = exists(disk.as_ref(), &self.db())?;
-        // A restore with `--wal-dir` puts the WAL in place before the database.
-        if !has_wal || !has_database {
-            self.check_no_restore(disk.as_ref())?;
-        }
-        let empty = self.empty_database(disk.as_ref()).map_err(error::at(&self.db()))?;
-        if has_wal && (empty.is_some() || !has_database) {
-            self.check_database_may_be_gone(disk.as_ref())?;
+        let lock = self.lock(disk.as_ref())?;
+        let mut report = self.examine(disk.as_ref())?;
+        drop(lock);
+        // An operator may have removed the log and the database to reset the member, so marks do not count then.
+        let is_new = matches!(opening, Opening::AsConfigured(_))
+            && report.database.applied == 0
+            && !report.has(Kind::UnfinishedRestore)
+            && self.has_no_cluster(disk.as_ref())?;
+        if !is_new {
+            // The files of a newer release may look damaged to this release.
+            let database = report.database.snapshot.as_ref();
+            database.map_or(Ok(()), offline::check_version).map_err(at(&report.database.path))?;
+            check(&report)?;
+            if self.finish(disk, &report)? {
+                report = self.examine(disk.as_ref())?;
+                check(&report)?;
+            }
         }
         self.prepare_snap_dir(disk.as_ref())?;
-        if let Some(_held) = empty {
-            disk.remove(&self.db()).map_err(|e| RecoverError::Io(self.db(), e))?;
+        if let Some(_held) = self.empty_database(disk.as_ref()).map_err(at(&self.db()))? {
+            disk.remove(&self.db()).map_err(at(&self.db()))?;
         }
         let (backend, state) = self.open_state(disk)?;
-        let has_log = has_wal && !(state.index() == 0 && self.has_no_cluster(disk.as_ref())?);
-        let recovered = match opening {
-            Opening::Existing if has_log => self.reopen(disk, backend, state, None),
-            Opening::Existing => Err(self.no_wal(&state)),
-            Opening::AsConfigured(may_force) if has_log => {
-                self.reopen(disk, backend, state, self.force_new_cluster.then_some(may_force))
-            }
-            Opening::AsConfigured(_) => self.create(disk, backend, state),
-        }?;
-        self.remove_received(disk)?;
-        let unfinished = Snapshotter::new(Arc::clone(disk), &self.snap_dir).remove_unfinished();
-        unfinished.map_err(|e| RecoverError::Refused(e.to_string()))?;
+        let recovered = match is_new {
+            true => self.create(disk, backend, state)?,
+            false => self.reopen(disk, &report, backend, state, force)?,
+        };
+        self.remove_leftovers(disk)?;
         Ok(recovered)
     }
 
-    /// Whether the directory has no log, or a blank log that may be replaced.
+    /// Whether the directory has no log, or a blank log that may be replaced. A freshly restored database has a cluster
+    /// even without a log.
     ///
     /// # Errors
     /// The existing WAL cannot be read.
     pub fn has_no_cluster(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        Ok(!self.has_wal(disk)? || self.may_create && self.blank_log(disk)?.is_some())
+        // Lossy: opening the directory reports a database that cannot be read.
+        let is_restored = || {
+            Database::read(disk, &self.db(), self.backend.checks)
+                .is_ok_and(|it| it.is_freshly_restored)
+        };
+        let has_no_log = !self.has_wal(disk)? || self.may_create && self.blank_log(disk)?.is_some();
+        Ok(has_no_log && !is_restored())
     }
 
     /// Returns the ids in the log, if there is a log and it has no entry, term or snapshot.
@@ -324,9 +329,6 @@ impl Recovery {
         backend: Arc<Bolt>,
         state: State,
     ) -> Result<Recovered, RecoverError> {
-        if state.index() > 0 {
-            return Err(self.no_wal(&state));
-        }
         let mut founders = self.others.clone();
         founders.push(self.new_member.clone());
         founders.sort_by_key(|m| m.id);
@@ -347,7 +349,6 @@ impl Recovery {
         let mut wal = Wal::create(Arc::clone(disk), &self.wal_dir, &metadata, self.wal)?;
         wal.append(&batch)?;
         wal.sync()?;
-        self.forget_restore(disk.as_ref(), &walpb::Snapshot::of(0, 0, None), 0)?;
         self.sync_new_directories(disk.as_ref())?;
         let hard_state = HardState { term, commit, ..HardState::default() };
         let entries = first.iter().map(entry_to_raft).collect();
@@ -390,16 +391,21 @@ impl Recovery {
         Ok(())
     }
 
-    /// Removes received databases that were never installed. Each is as large as the member's own, and the leader sends
-    /// another if needed.
-    fn remove_received(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
-        let removed = Snapshotter::new(Arc::clone(disk), &self.snap_dir).release_dbs(u64::MAX);
+    /// Removes the files that the member does not use, each of which can be as large as its database: received
+    /// databases, an outdated recovery, and the files of interrupted writes.
+    fn remove_leftovers(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
+        let recovered = self.snap_dir.join(RECOVERED);
+        if exists(disk.as_ref(), &recovered)? {
+            disk.remove(&recovered).map_err(at(&recovered))?;
+        }
+        let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
+        let removed = files.release_dbs(u64::MAX).and_then(|_| files.remove_unfinished());
         removed.map(drop).map_err(|e| RecoverError::Refused(e.to_string()))
     }
 }
 
 /// Decodes a configuration change. None for other entries, and for a malformed one, which apply reports.
-fn conf_change(entry: &raftpb::Entry) -> Option<ConfChange> {
+pub(crate) fn conf_change(entry: &raftpb::Entry) -> Option<ConfChange> {
     (entry.r#type() == EntryType::EntryConfChange)
         .then(|| ConfChange::decode(entry.data()).ok())
         .flatten()

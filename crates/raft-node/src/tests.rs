@@ -36,6 +36,7 @@ mod new_cluster;
 mod observer;
 mod refusals;
 mod refusing_disk;
+mod restores;
 mod steps;
 
 type Answers = Vec<(u32, Result<Reply, Error>)>;

@@ -9,12 +9,10 @@ use std::time::{Duration, Instant};
 use etch_cli::{Failure, Matches, Value};
 use etch_disk::backend::{self, Bolt, Damage, Snapshot};
 use etch_disk::fs::{Disk, File, Open, RealDisk, absent_as_none};
-use etch_disk::snap::Snapshotter;
 use etch_gotext as go;
-use etch_raft_node::comparison::{OUTVOTED, OUTVOTED_TEXT};
+use etch_raft_node::directory::{Finding, Mark, Purpose, Report, Verdict};
 use etch_raft_node::restore::digest;
 use etch_raft_node::{RecoverError, Recovery};
-use etch_state::offline;
 
 use crate::{exit, failed, torn};
 
@@ -54,43 +52,68 @@ pub fn db_path(data_dir: &Path) -> PathBuf {
     snap_dir(data_dir).join("db")
 }
 
-/// The snapshot files in `DATA-DIR/member/snap`.
-pub fn snapshots(data_dir: &Path) -> Snapshotter {
-    Snapshotter::new(disk(), &snap_dir(data_dir))
-}
-
 /// `DATA-DIR/member/wal`.
 pub fn wal_dir(data_dir: &Path) -> PathBuf {
     member_dir(data_dir).join("wal")
 }
 
-/// Fails if the log in `wal_dir` is from before the restore that has built `snap_dir`.
-pub fn check_log_fits(
-    snap_dir: &Path,
-    wal_dir: &Path,
-    database: &Snapshot,
-) -> Result<(), RecoverError> {
-    // The caller reports a database that cannot be read.
-    let Ok(applied) = offline::consistent_index(database) else { return Ok(()) };
-    Recovery::new(wal_dir, snap_dir).check_log_fits(&disk(), applied)
-}
-
 /// The files of a stopped member.
 pub struct Member {
+    pub report: Report,
+    /// The content of the report's database.
     pub database: Snapshot,
     /// Keeps servers from opening the database.
     pub lock: Arc<dyn File>,
-    pub snap_dir: PathBuf,
-    pub wal_dir: PathBuf,
 }
 
-/// Opens the database of a stopped member read-only, and locates the log, which may be in
-/// `--wal-dir`. Fails if the log is from before a restore.
-pub fn open_member(data_dir: &Path, matches: &Matches) -> Result<Member, Failure> {
-    let (database, lock) = open_to_read(&db_path(data_dir), matches)?;
-    let (snap_dir, wal_dir) = (snap_dir(data_dir), given_wal_dir(data_dir, matches));
-    check_log_fits(&snap_dir, &wal_dir, &database).map_err(failed)?;
-    Ok(Member { database, lock, snap_dir, wal_dir })
+/// Returns the paths of a member's files. The log may be in `--wal-dir`.
+pub fn member_files(data_dir: &Path, matches: &Matches) -> Recovery {
+    Recovery::new(given_wal_dir(data_dir, matches), snap_dir(data_dir))
+}
+
+/// Locks and examines the files of a stopped member.
+pub fn examine_member(data_dir: &Path, matches: &Matches) -> Result<Member, Failure> {
+    let path = db_path(data_dir);
+    let lock = hold(&path, matches, Open::Read)?;
+    let report = member_files(data_dir, matches).examine(disk().as_ref());
+    let report = report.map_err(|error| match error {
+        RecoverError::Io(_, error) if Damage::of(&error).is_some() => unreadable(&error, &*lock),
+        error => failed(error),
+    })?;
+    let database = report.database.snapshot.clone();
+    let database =
+        database.ok_or_else(|| failed(format!("invalid database: {} is empty", path.display())))?;
+    Ok(Member { report, database, lock })
+}
+
+/// Like [`examine_member`], but fails unless the findings allow `purpose`, and prints their warnings.
+pub fn open_member(
+    data_dir: &Path,
+    matches: &Matches,
+    purpose: Purpose,
+) -> Result<Member, Failure> {
+    let member = examine_member(data_dir, matches)?;
+    let report = &member.report;
+    report.allows(purpose).map_err(failed)?;
+    for finding in report.with_verdict(purpose, Verdict::Warn) {
+        eprintln!("Warning: {}", finding.what);
+    }
+    if let Some(note) = unproven_log(report, matches) {
+        eprintln!("Note: {note}.");
+    }
+    Ok(member)
+}
+
+/// Returns a note if `--wal-dir` has named a log that would change the database, and nothing proves that the log
+/// belongs to the database.
+pub fn unproven_log(report: &Report, matches: &Matches) -> Option<String> {
+    let log = report.own_log().filter(|log| log.last > report.database.applied)?;
+    (!report.is_proven && !matches.text("wal-dir").is_empty()).then(|| {
+        format!(
+            "the files do not prove that the log in {} belongs to this database, so check --wal-dir",
+            log.dir.display()
+        )
+    })
 }
 
 /// Returns the directory of `--wal-dir`, or else `DATA-DIR/member/wal`.
@@ -98,18 +121,6 @@ pub fn given_wal_dir(data_dir: &Path, matches: &Matches) -> PathBuf {
     match matches.text("wal-dir") {
         "" => wal_dir(data_dir),
         given => given.into(),
-    }
-}
-
-/// Fails if the member has marked its data as damaged, or as different from the other members' data.
-pub fn check_trusted(data_dir: &Path) -> Result<(), Failure> {
-    let snap_dir = snap_dir(data_dir);
-    if is_outvoted(&snap_dir).map_err(failed)? {
-        return Err(failed(OUTVOTED_TEXT));
-    }
-    match Recovery::new(wal_dir(data_dir), snap_dir).marked(disk().as_ref()).map_err(failed)? {
-        Some(why) => Err(failed(format!("this member's data is damaged: {why}"))),
-        None => Ok(()),
     }
 }
 
@@ -144,26 +155,25 @@ pub fn exists(path: &Path) -> Result<bool, Failure> {
 /// Opens a database read-only. If a server has locked the file, waits for at most `--timeout`. The
 /// lock is held until the returned file is dropped.
 pub fn open_to_read(path: &Path, matches: &Matches) -> Result<(Snapshot, Arc<dyn File>), Failure> {
-    // An error is ignored, because a snapshot file may lie below directories of other users.
-    if path.parent().is_some_and(|dir| is_outvoted(dir).unwrap_or(false)) {
-        eprintln!("Warning: a majority of the voters had other data than this member");
+    // Lossy: a snapshot file may lie below directories of other users.
+    if let Some(member_dir) = path.parent().and_then(Path::parent)
+        && Mark::Outvoted.is_set(disk().as_ref(), member_dir).unwrap_or(false)
+    {
+        eprintln!("Warning: {}", Finding::outvoted(member_dir).what);
     }
     let file = hold(path, matches, Open::Read)?;
-    let snapshot = backend::open_read_only(disk().as_ref(), path).map_err(|error| {
-        // A file without a valid meta page is no database at all.
-        let is_root_damaged = Damage::of(&error).is_some_and(|damage| damage.page > 0);
-        if is_root_damaged && file.len().is_ok_and(|len| !digest::split(len).1) {
-            torn::advise();
-        }
-        invalid(&error)
-    })?;
-    Ok((snapshot, file))
+    let snapshot = backend::open_read_only(disk().as_ref(), path);
+    Ok((snapshot.map_err(|error| unreadable(&error, &*file))?, file))
 }
 
-/// Returns whether the member that owns `snap_dir` was found to have different data from a majority
-/// of the voters.
-pub fn is_outvoted(snap_dir: &Path) -> io::Result<bool> {
-    snap_dir.with_file_name(OUTVOTED).try_exists()
+/// Converts the error from opening the database in `file`.
+fn unreadable(error: &io::Error, file: &dyn File) -> Failure {
+    // A file without a valid meta page is no database at all.
+    let is_root_damaged = Damage::of(error).is_some_and(|damage| damage.page > 0);
+    if is_root_damaged && file.len().is_ok_and(|len| !digest::split(len).1) {
+        torn::advise();
+    }
+    invalid(error)
 }
 
 /// Locks a database against servers until the returned file is dropped. With `Open::Write`, the

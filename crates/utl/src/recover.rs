@@ -7,13 +7,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
-use etch_disk::fs::Open;
-use etch_disk::wal;
 use etch_gotext as go;
-use etch_raft_node::comparison::OUTVOTED_TEXT;
-use etch_raft_node::{Forced, Identity, MemoryShares, RecoverError, Recovered, Recovery};
+use etch_raft_node::directory::{Purpose, Report};
+use etch_raft_node::{Forced, Identity, MemoryShares, Recovered, Recovery};
 
-use crate::inspect::Inspected;
 use crate::{doctor, exit, failed, files, salvage, time};
 
 const LONG: &str = "\
@@ -48,28 +45,18 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if !files::is_dir(dir)? || !files::is_dir(&dir.join("member"))? {
         return Err(Failure::new(exit::ERROR, doctor::no_member(dir)));
     }
-    let wal_dir = files::given_wal_dir(dir, matches);
     // Waits for a server that is still stopping. Recovery takes the lock again.
-    let lock = files::hold(&files::db_path(dir), matches, Open::Write)?;
-    // Fail if the WAL is missing, because recovery would create an empty WAL.
-    if !wal::exists(files::disk().as_ref(), &wal_dir).map_err(failed)? {
-        let why = format!("there is no WAL in {}; see --wal-dir", wal_dir.display());
-        return Err(Failure::new(exit::ERROR, why));
-    }
-    let snap_dir = files::snap_dir(dir);
-    if files::is_outvoted(&snap_dir).map_err(failed)? {
-        return Err(failed(OUTVOTED_TEXT));
-    }
+    let files::Member { report, lock, .. } = files::open_member(dir, matches, Purpose::Recover)?;
     drop(lock);
     let recovery = Recovery {
         may_create: false,
         may_drop_v2_content: false,
         // Keep as few applied entries in memory as possible.
         memory: MemoryShares(0),
-        ..Recovery::new(&wal_dir, &snap_dir)
+        ..files::member_files(dir, matches)
     };
     let result = match matches.is_on("raise-revision") {
-        true => recover_and_raise(dir, recovery.clone(), matches),
+        true => recover_and_raise(report, recovery.clone()),
         false => force(recovery.clone()),
     };
     let result = result.and_then(|outcome| {
@@ -77,9 +64,10 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         Ok(outcome)
     });
     // A failed recovery may have left new files too.
-    let owned = [wal_dir, snap_dir, dir.join("member")].iter().try_for_each(|dir| {
-        keep_owner(dir).map_err(|why| failed(go::io_error("chown", dir, &why)))
-    });
+    let owned =
+        [recovery.wal_dir, recovery.snap_dir, dir.join("member")].iter().try_for_each(|dir| {
+            keep_owner(dir).map_err(|why| failed(go::io_error("chown", dir, &why)))
+        });
     let (identity, forced, revision) = result?;
     owned?;
     print(identity, &forced, revision)
@@ -97,19 +85,12 @@ fn force(recovery: Recovery) -> Result<Outcome, Failure> {
 }
 
 /// Builds a new database with a raised revision, as `etchctl cluster recover` does.
-fn recover_and_raise(
-    dir: &Path,
-    recovery: Recovery,
-    matches: &Matches,
-) -> Result<Outcome, Failure> {
-    let member = files::open_member(dir, matches)?;
-    files::check_trusted(dir).map_err(|why| cannot_raise(why.text))?;
-    let disk = files::disk();
-    // The closure releases the lock, which the recovery takes again.
-    let inspected = Inspected::of_member(member).map(|it| (it.position, it.commit));
-    let (position, commit) = inspected.map_err(|why| cannot_raise(why.text))?;
-    let mut stored =
-        recovery.inspect(disk.as_ref()).ok_or_else(|| cannot_raise("the log cannot be read"))?;
+fn recover_and_raise(report: Report, recovery: Recovery) -> Result<Outcome, Failure> {
+    let mut stored = report.stored_member().ok_or_else(|| failed("the log has no cluster"))?;
+    // The database has only committed entries.
+    let commit = report.log.as_ref().map_or(0, |log| log.commit).max(stored.applied);
+    drop(report);
+    let (_, last) = stored.last;
     let identity = Identity { member: stored.id, cluster: stored.cluster };
     let us = stored.members.remove(&stored.id).ok_or_else(|| {
         cannot_raise(format!(
@@ -118,16 +99,12 @@ fn recover_and_raise(
         ))
     })?;
     let recovery = Recovery { new_member: us, state: salvage::state_config(), ..recovery };
-    let revision = recovery.recover_alone(&disk, (position.term, position.index), time::unix_ms());
-    let revision = revision.map_err(|why| match why {
-        // A recovery that keeps the revision would fail in the same way.
-        RecoverError::Mismatch(_) => failed(why),
-        _ => cannot_raise(why),
-    })?;
+    let revision = recovery.recover_alone(&files::disk(), stored.last, time::unix_ms());
+    let revision = revision.map_err(cannot_raise)?;
     let forced = Forced {
         wal_commit: commit,
-        commit: position.index,
-        uncommitted: position.index.saturating_sub(commit),
+        commit: last,
+        uncommitted: last.saturating_sub(commit),
         removed: stored.members.into_values().collect(),
     };
     Ok((identity, forced, Some(revision)))

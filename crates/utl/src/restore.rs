@@ -245,7 +245,7 @@ impl Restore {
         self.check(disk.as_ref(), &new.database()).map_err(|e| anyhow!(files::invalid(&e).text))?;
         self.rewrite(disk, &new.database())?;
         let log = self.new_log(disk.as_ref())?;
-        let written = new.write_log(disk, &log, wal::Options::default(), Some(fastrand::u64(..)));
+        let written = new.write_log(disk, &log, wal::Options::default());
         let made = written.and_then(|()| new.publish(disk.as_ref()));
         // Remove the WAL separately, because it may be outside the temporary directory.
         Ok(made.inspect_err(|_| drop(fs::remove_dir_all(&log)))?)

@@ -5,25 +5,24 @@
 //! one by one, and findings are printed at once.
 
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::anyhow;
 use etch_api::internal::decode_entry;
-use etch_api::pb::etcdserverpb::Metadata;
-use etch_api::pb::raftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType};
+use etch_api::pb::raftpb::{Entry, EntryType};
 use etch_api::pb::walpb;
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
 use etch_disk::backend::{Bucket, Checked, Damage, Snapshot, open_read_only};
-use etch_disk::snap::{self, Snapshotter, decode_v2};
+use etch_disk::snap::{self, decode_v2};
 use etch_disk::wal::{self, Entries, Torn};
 use etch_gotext as go;
+use etch_raft_node::directory::{self, Log, Pending, Purpose, Report, Verdict};
 use etch_raft_node::restore::digest;
 use etch_state::alarm::Alarms;
 use etch_state::members::Members;
 use etch_state::mvcc::Revision;
 use etch_state::mvcc::file_scan::{FileScan, KEYS_PER_PASS, Row};
 use etch_state::offline;
-use prost::Message as _;
 
 use crate::{exit, files, tables, torn};
 
@@ -81,29 +80,15 @@ impl Findings<'_> {
     }
 }
 
-/// The facts from the WAL against which the database and snapshot files are checked.
-pub struct Log {
-    /// The index and term of the WAL's newest snapshot record.
-    snapshot: (u64, u64),
-    /// Whether a database received for that snapshot is waiting to be installed at the next start.
-    has_newer: bool,
-    /// The incomplete last record of the WAL, if any. It is not a fault.
-    torn: Option<Torn>,
-    commit: u64,
-    last: u64,
-    member: u64,
-    /// The index from which this member is part of the cluster, or `None` if the WAL ends before
-    /// its addition.
-    joined: Option<u64>,
-    /// The oldest segment that a start needs, if a fault was reported in an older segment.
-    pub intact_from: Option<PathBuf>,
-}
-
 fn run(matches: &Matches) -> Result<(), Failure> {
     let path = Path::new(&matches.args[0]);
     let is_snapshot = files::exists(path)? && !files::is_dir(path)?;
-    let db = if is_snapshot { path.to_owned() } else { files::db_path(path) };
-    let (snapshot, file) = files::open_to_read(&db, matches)?;
+    let (report, (snapshot, file)) = if is_snapshot {
+        (None, files::open_to_read(path, matches)?)
+    } else {
+        let files::Member { report, database, lock } = files::examine_member(path, matches)?;
+        (Some(report), (database, lock))
+    };
     let mut printed = Ok(());
     let mut say = |_, what: &str| {
         if printed.is_ok() {
@@ -112,7 +97,12 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     };
     let mut findings = Findings { count: 0, say: &mut say };
     let mut has_digest = Some(false);
-    let log = if is_snapshot {
+    if let Some(report) = &report {
+        check_files(report, &files::snap_dir(path), &mut findings);
+        if let Some(note) = files::unproven_log(report, matches) {
+            (findings.say)(Kind::Note, &format!("note: {note}"));
+        }
+    } else {
         has_digest = findings.take("checksum", digest::check(file.as_ref(), path));
         if has_digest == Some(false) && !matches.is_on("skip-hash-check") {
             findings.add(
@@ -120,13 +110,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
                  was copied from a data directory",
             );
         }
-        None
-    } else {
-        let wal_dir = files::given_wal_dir(path, matches);
-        findings.take("log", files::check_log_fits(&files::snap_dir(path), &wal_dir, &snapshot));
-        check_files(path, &wal_dir, &mut findings)
-    };
-    let checked = check_database(&snapshot, log.as_ref(), &mut findings);
+    }
+    let checked = check_database(&snapshot, &mut findings);
     if let Some(checked) = checked.filter(|_| has_digest != Some(true)) {
         findings.take("tree", torn::check_pages(&snapshot, &checked));
     }
@@ -158,23 +143,35 @@ pub fn snapshot(path: &Path) -> anyhow::Result<()> {
             damage.get_or_insert_with(|| anyhow!("{what}"));
         }
     };
-    check_database(&snapshot, None, &mut Findings { count: 0, say: &mut say });
+    check_database(&snapshot, &mut Findings { count: 0, say: &mut say });
     damage.map_or(Ok(()), Err)
 }
 
-/// Checks the files of a data directory other than the database.
-fn check_files(dir: &Path, wal_dir: &Path, findings: &mut Findings<'_>) -> Option<Log> {
-    let snap_dir = dir.join("member").join("snap");
-    let log = check_log(wal_dir, &snap_dir, findings);
-    if let Some(Torn { path, offset, what, .. }) = log.as_ref().and_then(|log| log.torn.as_ref()) {
+/// Prints the findings of `report`, and checks the files of its directory other than the database.
+fn check_files(report: &Report, snap_dir: &Path, findings: &mut Findings<'_>) {
+    for finding in &report.findings {
+        match finding.kind.verdict(Purpose::Start) {
+            Verdict::Allow => (findings.say)(Kind::Note, &format!("note: {finding}")),
+            _ => findings.add(finding.to_string()),
+        }
+    }
+    if let Some(Torn { path, offset, what, .. }) = check_log(report, findings) {
         let note = format!(
             "note: {} ends in a torn record at byte {offset} ({what}), which the next start cuts off",
             path.display()
         );
         (findings.say)(Kind::Note, &note);
     }
-    check_snapshots(&snap_dir, log.as_ref(), findings);
-    log
+    let start = intact_log(report).map(|log| &log.start).filter(|start| start.index() > 0);
+    check_snapshots(snap_dir, start, findings);
+}
+
+/// Returns the log, if it continues the database without a fault.
+fn intact_log(report: &Report) -> Option<&Log> {
+    let is_recorded = report.pending != Some(Pending::Recovery);
+    report
+        .own_log()
+        .filter(|log| is_recorded && log.fault.is_none() && !report.has(directory::Kind::Gap))
 }
 
 /// Checks WAL entries as they are replayed.
@@ -186,8 +183,6 @@ struct EntryChecker<'f, 's> {
     /// The index of the snapshot that the entries follow.
     start: u64,
     last: u64,
-    /// The `(entry index, member ID)` of each configuration change other than a removal.
-    added: Vec<(u64, u64)>,
 }
 
 impl Entries for EntryChecker<'_, '_> {
@@ -200,7 +195,6 @@ impl Entries for EntryChecker<'_, '_> {
                 "log: entries from {from} on are replaced, but committed up to {commit}"
             ));
         }
-        self.added.retain(|(index, _)| *index <= self.last);
         while self.terms.len() > 1 && self.terms.last().is_some_and(|(from, _)| *from > self.last) {
             self.terms.pop();
         }
@@ -217,14 +211,8 @@ impl Entries for EntryChecker<'_, '_> {
             self.terms.push((index, term));
         }
         self.last = index;
-        let kind = entry.r#type();
-        let data = entry.data.unwrap_or_default();
-        if kind != EntryType::EntryNormal {
-            let change = ConfChange::decode(data).unwrap_or_default();
-            if change.r#type() != ConfChangeType::ConfChangeRemoveNode {
-                self.added.push((index, change.node_id()));
-            }
-        } else if let Err(e) = decode_entry(&data) {
+        let is_request = entry.r#type() == EntryType::EntryNormal;
+        if is_request && let Err(e) = decode_entry(&entry.data.unwrap_or_default()) {
             self.findings.add(format!("log: entry {index} is no request: {e}"));
         }
     }
@@ -236,118 +224,57 @@ impl Entries for EntryChecker<'_, '_> {
     }
 }
 
-/// Checks the WAL: checksums match, entries decode, indexes have no gaps, and terms never decrease.
-pub fn check_log(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Option<Log> {
-    let disk = files::disk();
-    let faults_before = findings.count;
-    let at = log_start(dir, snap_dir, findings)?;
-    let start = at.index();
-    let intact_from = if findings.count > faults_before { first_needed(dir, start) } else { None };
-    let terms = vec![(at.index(), at.term())];
-    let added = Vec::new();
+/// Looks for the faults of the WAL that the report does not have: damage in the segments that a start does not read,
+/// entries that do not decode, and terms that decrease. Returns the incomplete last record, which is no fault.
+pub fn check_log(report: &Report, findings: &mut Findings<'_>) -> Option<Torn> {
+    let (disk, log) = (files::disk(), report.own_log()?);
+    let reported = log.fault.as_ref().map(ToString::to_string);
+    if let Err(why) = wal::valid_snapshots(disk.as_ref(), &log.dir)
+        && Some(why.to_string()) != reported
+    {
+        findings.add(format!("log: {why}"));
+    }
+    let at = &intact_log(report)?.start;
+    let (start, terms) = (at.index(), vec![(at.index(), at.term())]);
     let mut checker =
-        EntryChecker { findings: &mut *findings, terms, commit: 0, start, last: start, added };
-    let found = wal::replay(disk.as_ref(), dir, &at, &mut checker);
-    let last = checker.last;
-    let added = checker.added;
-    let found = findings.take("log", found)?;
-    let commit = found.hard_state.commit();
+        EntryChecker { findings: &mut *findings, terms, commit: 0, start, last: start };
+    let found = wal::replay(disk.as_ref(), &log.dir, at, &mut checker);
+    let torn = findings.take("log", found)?.torn;
+    let Log { commit, last, .. } = log;
     if commit > last {
         findings.add(format!("log: entries up to {commit} are committed, but it ends at {last}"));
     }
-    let metadata = findings.take("log: metadata", Metadata::decode(found.metadata))?;
-    Some(Log {
-        snapshot: (at.index(), at.term()),
-        has_newer: findings.take("db", snap::was_sent(disk.as_ref(), snap_dir, at.index()))?,
-        torn: found.torn,
-        commit,
-        last,
-        member: metadata.node_id(),
-        joined: joined(&at, &added, metadata.node_id()),
-        intact_from,
-    })
+    torn
 }
 
-/// Returns the first segment that the snapshot at `index` needs, unless no segment is older.
-fn first_needed(dir: &Path, index: u64) -> Option<PathBuf> {
-    let segments = wal::segments(files::disk().as_ref(), dir).ok()?;
-    Some(segments.into_iter().skip(1).rfind(|segment| segment.index <= index)?.path)
-}
-
-/// Reads all segments of the WAL, and returns the newest snapshot record. After damage, the search
-/// continues in the segments that a start reads, so that damage in an old segment does not hide
-/// damage in those segments.
-fn log_start(dir: &Path, snap_dir: &Path, findings: &mut Findings<'_>) -> Option<walpb::Snapshot> {
-    let newest = match wal::newest_snapshot(files::disk().as_ref(), dir) {
-        Ok(newest) => newest,
-        Err(first) => {
-            findings.add(format!("log: {first}"));
-            match Snapshotter::new(files::disk(), snap_dir).newest_record(dir, |_| Ok(true)) {
-                Err(why) if why.to_string() == first.to_string() => return None,
-                newest => findings.take("log", newest)?,
-            }
-        }
-    };
-    Some(newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None)))
-}
-
-/// Returns the index of the entry that adds `member`, or 0 if the snapshot `at` already includes
-/// it. A snapshot record without a configuration is assumed to include the member.
-fn joined(at: &walpb::Snapshot, added: &[(u64, u64)], member: u64) -> Option<u64> {
-    let is_elsewhere =
-        |state: &ConfState| !state.voters.contains(&member) && !state.learners.contains(&member);
-    if at.index() > 0 && !at.conf_state.as_ref().is_some_and(is_elsewhere) {
-        return Some(0);
-    }
-    added.iter().find(|(_, id)| *id == member).map(|(index, _)| *index)
-}
-
-/// Checks the checksum and content of every snapshot file. If `log` is given, also checks that the WAL's newest
-/// snapshot has a file. Also reports damage if the marker file `member/outvoted` exists, which means that a majority of
-/// the voters had other data than this member.
-pub fn check_snapshots(dir: &Path, log: Option<&Log>, findings: &mut Findings<'_>) {
+/// Checks the checksum and content of every snapshot file, and that the WAL's snapshot `start` has a file.
+pub fn check_snapshots(dir: &Path, start: Option<&walpb::Snapshot>, findings: &mut Findings<'_>) {
     let disk = files::disk();
-    if findings.take("db", files::is_outvoted(dir)) == Some(true) {
-        findings.add(format!("db: {}", etch_raft_node::comparison::OUTVOTED_TEXT));
-    }
     let Some(names) = findings.take("snapshots", disk.list(dir)) else { return };
-    let mut noted = log.is_none_or(|log| log.snapshot.0 == 0);
+    let mut missing = start.map(|start| (start.index(), start.term()));
     for name in names.iter().filter(|name| name.ends_with(".snap")) {
         let Some(file) = findings.take("snapshot", snap::read(disk.as_ref(), &dir.join(name)))
         else {
             continue;
         };
         let metadata = file.metadata.clone().unwrap_or_default();
-        let place = (metadata.index(), metadata.term());
-        noted |= log.is_some_and(|log| log.snapshot == place);
+        missing.take_if(|place| *place == (metadata.index(), metadata.term()));
         if decode_v2(&file.data.unwrap_or_default()).is_none() {
             findings.add(format!("snapshot: {name}: its data is no tree of members"));
         }
     }
-    if let Some(log) = log.filter(|_| !noted) {
-        let (index, term) = log.snapshot;
+    if let Some((index, term)) = missing {
         findings.add(format!("snapshot: no file for the log's note at index {index}, term {term}"));
     }
 }
 
 /// Checks every page of the database, and then the rows of etcd's buckets. Returns `None` if the
 /// tree is damaged.
-pub fn check_database(
-    snapshot: &Snapshot,
-    log: Option<&Log>,
-    findings: &mut Findings<'_>,
-) -> Option<Checked> {
+pub fn check_database(snapshot: &Snapshot, findings: &mut Findings<'_>) -> Option<Checked> {
     let checked = check_tree(snapshot, findings)?;
     findings.take("db", torn::check_buckets(snapshot))?;
-    check_index(snapshot, log, findings);
-    let members = findings.take("db: members", Members::load(snapshot));
-    let applied = offline::consistent_index(snapshot).unwrap_or_default();
-    if let (Some(members), Some(log)) = (&members, log)
-        && log.joined.is_some_and(|joined| joined <= applied)
-        && members.get(log.member).is_none()
-    {
-        findings.add(format!("db: member {:x}, whose log it is, is not in it", log.member));
-    }
+    let _ = findings.take("db: consistent_index", offline::consistent_index(snapshot));
+    let _ = findings.take("db: members", Members::load(snapshot));
     let _ = findings.take("db: alarms", Alarms::load(snapshot));
     tables::faults(snapshot).for_each(|fault| findings.add(fault));
     let keys = check_keys(snapshot, findings);
@@ -432,25 +359,6 @@ fn wrong(row: &Row<'_>) -> Option<String> {
     None
 }
 
-/// Checks that the applied index lies between the WAL's newest snapshot and its last entry.
-fn check_index(snapshot: &Snapshot, log: Option<&Log>, findings: &mut Findings<'_>) {
-    let index = findings.take("db: consistent_index", offline::consistent_index(snapshot));
-    let (Some(index), Some(log)) = (index, log) else { return };
-    if index < log.snapshot.0 && !log.has_newer {
-        findings.add(format!(
-            "db: holds entries up to {index}, but the log begins after {}",
-            log.snapshot.0
-        ));
-    }
-    if index > log.last {
-        findings.add(format!(
-            "db: holds entries up to {index}, but the log ends at {} (committed: {}). Check that --wal-dir is not \
-             missing or wrong",
-            log.last, log.commit
-        ));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use etch_api::internal::{RequestKind, encode_entry};
@@ -464,9 +372,7 @@ mod tests {
         let terms = vec![(10, 2)];
         let start = 10;
         let last = 10;
-        let added = Vec::new();
-        let mut log =
-            EntryChecker { findings: &mut findings, terms, commit: 0, start, last, added };
+        let mut log = EntryChecker { findings: &mut findings, terms, commit: 0, start, last };
         let data = encode_entry(1, RequestKind::Put, &[]);
         let entries = |log: &mut EntryChecker<'_, '_>, list: &[(u64, u64)]| {
             for (index, term) in list {
@@ -486,21 +392,6 @@ mod tests {
         assert_eq!(log.findings.count, 2, "13 was committed");
         log.push(Entry::normal(6, 13, vec![0xff].into()));
         assert_eq!(findings.count, 3, "no request");
-    }
-
-    /// A new member may be stopped before it has received the entry that adds it.
-    #[test]
-    fn a_database_need_not_know_a_member_before_its_log_does() {
-        let note = |state| walpb::Snapshot::of(10, 2, state);
-        let added = [(11, 7), (15, 9)];
-        let other = || Some(ConfState::simple(vec![7], vec![8]));
-        assert_eq!(joined(&walpb::Snapshot::of(0, 0, None), &added, 9), Some(15));
-        assert_eq!(joined(&note(other()), &added, 9), Some(15));
-        assert_eq!(joined(&note(other()), &[], 9), None);
-        assert_eq!(
-            (joined(&note(other()), &[], 8), joined(&note(None), &[], 9)),
-            (Some(0), Some(0))
-        );
     }
 
     #[test]

@@ -167,7 +167,7 @@ func TestExportWithoutAServer(t *testing.T) {
 		harness.RunWithInput(t, s, "utl get "+db+" k/a", "", 1, "lacks the newest writes")
 		harness.RunWithInput(t, s, "utl get "+db+" k/a --skip-hash-check", "", 0, "k/a\n1\n")
 		harness.RunWithInput(t, s, "utl get "+s.Dir+" k/a --rev 3", "", 1, "compacted")
-		harness.RunWithInput(t, s, "utl get "+s.Dir+" k/a --wal-dir "+t.TempDir(), "", 1, "cannot read the WAL")
+		harness.RunWithInput(t, s, "utl get "+s.Dir+" k/a --wal-dir "+t.TempDir(), "", 1, "there is no WAL in")
 		other := harness.StartServer(t, "etch", "--initial-cluster-token=other")
 		other.Stop(t, syscall.SIGKILL)
 		harness.RunWithInput(t, s, "utl get "+s.Dir+" k/a --wal-dir "+filepath.Join(other.Dir, "member", "wal"), "", 1, "files of two members")

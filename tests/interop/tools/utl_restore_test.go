@@ -111,9 +111,8 @@ func TestOldLogDoesNotUndoARestore(t *testing.T) {
 		harness.PutValue(t, harness.NewClient(t, s), "key", "mistake")
 		s.Stop(t, syscall.SIGTERM)
 		harness.HasParts(t, "the restore", harness.RestoreServer(t, s, tool, backup), "exit status 0")
-		advice := strings.ToLower("move the files of " + restored)
-		harness.Refuses(t, s, advice)
-		harness.HasParts(t, "doctor", harness.Utl(harness.AsEtcdutl(t), ".", "doctor", s.Dir, "--wal-dir="+log), "restored without --wal-dir", "exit status 3")
+		harness.Refuses(t, s, strings.ToLower("move the files in "+log+" away"))
+		harness.HasParts(t, "doctor", harness.Utl(harness.AsEtcdutl(t), ".", "doctor", s.Dir, "--wal-dir="+log), "older than the restore", "exit status 3")
 
 		// A copy of the restored log is as good as the log itself, also at the next start.
 		harness.Fine(t, os.RemoveAll(log))

@@ -50,7 +50,31 @@ pub fn adopt_database(disk: &dyn Disk, snap_dir: &Path, index: u64) -> io::Resul
     Ok(true)
 }
 
-fn database_name(index: u64) -> String {
+/// Returns the newest [valid snapshot record](wal::valid_snapshots) in `wal_dir` that `accepts`.
+///
+/// The names of the files in `snap_dir` tell where to look first, so that the older segments are not
+/// read. The result does not depend on the files.
+pub fn newest_record(
+    disk: &dyn Disk,
+    snap_dir: &Path,
+    wal_dir: &Path,
+    accepts: impl Fn(&walpb::Snapshot) -> Result<bool, WalError>,
+) -> Result<Option<walpb::Snapshot>, WalError> {
+    let names = disk.list(snap_dir).unwrap_or_default();
+    let mut indexes: Vec<u64> = names.iter().filter_map(|n| Some(parse_name(n)?.1)).collect();
+    indexes.sort_unstable();
+    for from in indexes.into_iter().rev().chain([0]) {
+        for record in wal::valid_snapshots_from(disk, wal_dir, from)?.into_iter().rev() {
+            if accepts(&record)? {
+                return Ok(Some(record));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the file name of the database that the leader sends for `index`.
+pub fn database_name(index: u64) -> String {
     format!("{index:016x}.snap.db")
 }
 
@@ -169,26 +193,6 @@ impl Snapshotter {
         Ok(loaded)
     }
 
-    /// Returns the newest [valid snapshot record](wal::valid_snapshots) in `wal_dir` that `accepts`.
-    ///
-    /// The names of the snapshot files tell where to look first, so that the older segments are not
-    /// read. The result does not depend on the files.
-    pub fn newest_record(
-        &self,
-        wal_dir: &Path,
-        accepts: impl Fn(&walpb::Snapshot) -> Result<bool, WalError>,
-    ) -> Result<Option<walpb::Snapshot>, WalError> {
-        for from in self.indexes().unwrap_or_default().into_iter().rev().chain([0]) {
-            let records = wal::valid_snapshots_from(self.disk.as_ref(), wal_dir, from)?;
-            for record in records.into_iter().rev() {
-                if accepts(&record)? {
-                    return Ok(Some(record));
-                }
-            }
-        }
-        Ok(None)
-    }
-
     /// Removes the oldest snapshots until `keep` are left; 0 keeps all. Returns what was removed.
     pub fn purge(&self, keep: usize) -> Result<Vec<PathBuf>, SnapError> {
         if keep == 0 {
@@ -197,14 +201,6 @@ impl Snapshotter {
         let names = self.snapshots()?;
         let surplus = names.len().saturating_sub(keep);
         names[..surplus].iter().map(|name| self.remove(name)).collect()
-    }
-
-    /// Returns the indexes of the snapshot files, in ascending order.
-    fn indexes(&self) -> Result<Vec<u64>, SnapError> {
-        let names = self.snapshots()?;
-        let mut indexes: Vec<u64> = names.iter().filter_map(|n| Some(parse_name(n)?.1)).collect();
-        indexes.sort_unstable();
-        Ok(indexes)
     }
 
     /// Returns the file system of the snapshot files.
@@ -261,6 +257,11 @@ impl Snapshotter {
 /// The name of a snapshot's file.
 pub fn file_name(snapshot: &Snapshot) -> String {
     let (index, term) = position(snapshot);
+    name_at(term, index)
+}
+
+/// The name of the file of the snapshot with this term and index.
+pub fn name_at(term: u64, index: u64) -> String {
     format!("{term:016x}-{index:016x}.snap")
 }
 
@@ -299,7 +300,7 @@ fn position(snapshot: &Snapshot) -> (u64, u64) {
 }
 
 /// Parses the term and index from the name of a snapshot file.
-pub fn parse_name(name: &str) -> Option<(u64, u64)> {
+fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (term, index) = name.strip_suffix(".snap")?.split_once('-')?;
     Some((hex(term)?, hex(index)?))
 }

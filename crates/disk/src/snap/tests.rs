@@ -206,7 +206,7 @@ fn no_record_is_returned_if_the_caller_accepts_none() {
     let (disk, files) = disk();
     let dir = Path::new("/wal");
     let options = wal::Options { segment_bytes: 8192, fill: 0, keep_cached: false };
-    wal::Wal::create(Arc::new(disk), dir, b"", options).unwrap();
-    assert_eq!(files.newest_record(dir, |_| Ok(true)).unwrap(), Some(note(0, 0)));
-    assert_eq!(files.newest_record(dir, |_| Ok(false)).unwrap(), None);
+    wal::Wal::create(Arc::new(disk.clone()), dir, b"", options).unwrap();
+    let newest = |accepts| newest_record(&disk, files.dir(), dir, |_| Ok(accepts)).unwrap();
+    assert_eq!((newest(true), newest(false)), (Some(note(0, 0)), None));
 }

@@ -34,7 +34,7 @@ mod zero_fill;
 pub use error::WalError;
 pub use open::{
     Entries, Recovered, Torn, is_abandoned, last_hard_state, newest_snapshot, read, records,
-    replay, valid_records, valid_snapshots, valid_snapshots_from,
+    replay, replay_valid, valid_records, valid_snapshots, valid_snapshots_from,
 };
 pub use read::Position;
 pub use segment::{SegmentName, segments};

@@ -183,9 +183,29 @@ pub fn replay(
     at: &walpb::Snapshot,
     entries: &mut dyn Entries,
 ) -> Result<Recovered, WalError> {
+    replay_to(Extent::File, disk, dir, at, entries)
+}
+
+/// Like [`replay`], but does not read the empty part of a segment to look for a torn tail.
+pub fn replay_valid(
+    disk: &dyn Disk,
+    dir: &Path,
+    at: &walpb::Snapshot,
+    entries: &mut dyn Entries,
+) -> Result<Recovered, WalError> {
+    replay_to(Extent::Records, disk, dir, at, entries)
+}
+
+fn replay_to(
+    extent: Extent,
+    disk: &dyn Disk,
+    dir: &Path,
+    at: &walpb::Snapshot,
+    entries: &mut dyn Entries,
+) -> Result<Recovered, WalError> {
     let names = select(disk, dir, at.index())?;
     let mut replay = Replay::new(at, entries);
-    let end = scan(Extent::File, files(disk, names), |at, kind, data| replay.take(at, kind, data))?;
+    let end = scan(extent, files(disk, names), |at, kind, data| replay.take(at, kind, data))?;
     Ok(replay.finish(end.torn)?.0)
 }
 

@@ -15,9 +15,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_api::Error;
-use etch_disk::fs::{Disk, Open, read_all};
+use etch_disk::fs::Disk;
 use etch_os::{log_error, log_info, log_warn};
 use etch_raft_node::corruption::{DataMatch, Revisions, compare_initial_data};
+use etch_raft_node::directory::Mark;
 use etch_state::mvcc::HashKv;
 
 use super::corruption::{HASH_TIMEOUT, HashClient, hash, hash_client, linearize_peer, raise};
@@ -38,10 +39,14 @@ pub struct Uncompared {
     pub members: Vec<u64>,
 }
 
+fn member_dir(snap_dir: &Path) -> &Path {
+    snap_dir.parent().unwrap_or(snap_dir)
+}
+
 /// The path of the file that lists the ids of the members that are still to be compared, one on
 /// each line. There is no file once all were equal.
 fn file(snap_dir: &Path) -> PathBuf {
-    snap_dir.with_file_name("uncompared")
+    Mark::Uncompared.path(member_dir(snap_dir))
 }
 
 /// Whether any initial member has not yet been verified to have started with the same keys. True
@@ -53,33 +58,21 @@ pub(super) fn is_pending(member: &Member) -> bool {
 /// Durably records the members that are still to be compared, so that a restart does not skip them.
 /// After a crash the file has either its old or its new content.
 pub fn save_uncompared(disk: &dyn Disk, snap_dir: &Path, list: &Uncompared) -> io::Result<()> {
-    let path = file(snap_dir);
     if list.members.is_empty() {
         // No sync is needed: a file that reappears after a crash only costs one more comparison.
-        return disk.remove(&path);
-    }
-    let unfinished = path.with_extension("tmp");
-    if disk.exists(&unfinished)? {
-        disk.remove(&unfinished)?;
+        return disk.remove(&file(snap_dir));
     }
     let mut text = String::from(if list.began_empty { BEGAN_EMPTY } else { "" });
     text.extend(list.members.iter().map(|id| format!("{id:x}\n")));
-    let new = disk.open(&unfinished, Open::Create)?;
-    new.write_at(text.as_bytes(), 0)?;
-    new.sync()?;
-    disk.rename(&unfinished, &path)?;
-    disk.sync_dir(snap_dir.parent().unwrap_or(snap_dir))
+    Mark::Uncompared.write(disk, member_dir(snap_dir), &text)
 }
 
 /// Returns the members that are still to be compared, or `None` if the file is unreadable, empty or
 /// cut off.
 fn load_uncompared(disk: &dyn Disk, snap_dir: &Path) -> Option<Uncompared> {
-    let path = file(snap_dir);
-    if matches!(disk.exists(&path), Ok(false)) {
+    let Some(text) = Mark::Uncompared.read(disk, member_dir(snap_dir)).ok()? else {
         return Some(Uncompared::default());
-    }
-    let bytes = read_all(disk.open(&path, Open::Read).ok()?.as_ref()).ok()?;
-    let text = str::from_utf8(&bytes).ok()?;
+    };
     let lines = text.trim_start_matches(BEGAN_EMPTY).strip_suffix('\n')?.split('\n');
     let members = lines.map(|line| u64::from_str_radix(line, 16).ok()).collect::<Option<_>>()?;
     Some(Uncompared { began_empty: text.starts_with(BEGAN_EMPTY), members })
@@ -267,6 +260,8 @@ impl Comparer<'_> {
 mod tests {
     use etch_disk::fs::MemDisk;
     use etch_disk::fs::mem::Crash;
+
+    use etch_disk::fs::Open;
 
     use super::*;
 

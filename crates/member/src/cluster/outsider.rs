@@ -3,15 +3,13 @@
 //! not reach it. Raft must not see such messages, as equal indexes and terms do not mean equal entries here. Not here:
 //! such requests before the first start (`ports::founder` in `etch_server`).
 
-use std::path::{Path, PathBuf};
-use std::{fmt, fs};
+use std::fmt;
 
-use anyhow::anyhow;
 use bytes::Bytes;
 use etch_api::pb::raftpb::{Message, MessageType};
-use etch_disk::fs::absent_as_none;
+use etch_disk::fs::RealDisk;
 use etch_os::log_error;
-use etch_raft_node::DIVERGED;
+use etch_raft_node::directory::{Finding, Mark};
 use http::HeaderMap;
 use prost::Message as _;
 
@@ -66,21 +64,23 @@ impl Caller {
         }
         let why =
             format!("{self} leads another cluster with the same id, and has this member in it");
-        let path = marker(&member.snap_dir);
-        if let Err(error) = fs::write(&path, &why) {
+        // Without the mark, a supervisor would restart the member, and it would serve until the next heartbeat each time.
+        let dir = member.snap_dir.parent().unwrap_or(&member.snap_dir);
+        if let Err(error) = Mark::Diverged.set_because(&RealDisk::new(), dir, &why) {
             log_error!(
                 member.log,
                 "failed to write file",
-                "path" => path.display().to_string(),
+                "path" => Mark::Diverged.path(dir).display().to_string(),
                 "error" => error.to_string(),
             );
         }
+        let why = Finding::diverged(dir, &why).to_string();
         log_error!(
             member.log,
             "this member has lost acknowledged entries and cannot go on",
-            "error" => explain(&why, &path),
+            "error" => why,
         );
-        member.lifecycle.fail(Fatal::LogLost(explain(&why, &path)));
+        member.lifecycle.fail(Fatal::LogLost(why));
     }
 }
 
@@ -88,31 +88,4 @@ impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "member {:x} ({})", self.id, self.urls)
     }
-}
-
-/// The path of the file that marks the data as diverged. Without this file, a supervisor would
-/// restart the member, and it would serve until the next heartbeat each time.
-fn marker(snap_dir: &Path) -> PathBuf {
-    snap_dir.with_file_name(DIVERGED)
-}
-
-fn explain(why: &str, marker: &Path) -> String {
-    format!(
-        "the data of this member has diverged from its cluster: {why}. If you have restored this member, or its data \
-         counts for another reason, stop the other members and delete {}. Otherwise discard its data: remove this \
-         member from that cluster, add it again, and start it on an empty directory with \
-         --initial-cluster-state=existing",
-        marker.display()
-    )
-}
-
-/// Says what has happened and what to do, if the member of this data directory was stopped because
-/// another cluster with the same id has contacted it.
-///
-/// # Errors
-/// The marker file cannot be read.
-pub fn why_diverged(snap_dir: &Path) -> anyhow::Result<Option<String>> {
-    let path = marker(snap_dir);
-    let why = absent_as_none(fs::read(&path)).map_err(|e| anyhow!("{}: {e}", path.display()))?;
-    Ok(why.map(|why| explain(&String::from_utf8_lossy(&why), &path)))
 }

@@ -9,20 +9,20 @@ use std::sync::Arc;
 
 use etch_config::Config;
 use etch_disk::fs::Disk;
-use etch_disk::wal::WalError;
 use etch_os::logging::Logger;
-use etch_raft_node::{Identity, MemoryShares, REPLACE, RecoverError, Recovered, Recovery};
+use etch_raft_node::directory::DAMAGE_ADVICE;
+use etch_raft_node::{Identity, MemoryShares, RecoverError, Recovered, Recovery};
 use etch_raft_transport::Client;
 use etch_state::members::Member as MemberRow;
 
 pub use self::running::{Running, Stopped};
 pub use self::settings::{disk, recovery};
-use crate::cluster::{founders, outsider};
+use crate::cluster::founders;
 use crate::join::{self, Origin, Removal};
 pub use crate::join::{ListCheck, SoleFounder};
 use crate::peers::MemberDialer;
 pub use crate::start_error::{StartError, StartFailure};
-use crate::{damage, defrag, lease_times, report};
+use crate::{defrag, lease_times, report};
 
 /// A member whose data directory was inspected, and not changed yet.
 pub struct Startup<'a> {
@@ -55,23 +55,17 @@ impl<'a> Startup<'a> {
         let mut recovery = recovery(config, memory)?;
         let mut blank_log = None;
         if recovery.may_create && !config.mode().joins_by_itself() {
-            blank_log = recovery.blank_log(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
+            blank_log = recovery.blank_log(disk.as_ref()).map_err(explain)?;
             // A member that has joined may restart without the flags of the join. Its log has other
             // ids than the flags give, and replacing it would create a second cluster.
             recovery.may_create =
                 blank_log.map_or(Ok(false), |stored| join::may_create(config, stored, log))?;
         }
-        let is_new = recovery.has_no_cluster(disk.as_ref()).map_err(|e| explain(e, &recovery))?;
+        let is_new = recovery.has_no_cluster(disk.as_ref()).map_err(explain)?;
         etch_config::log_starting(config, log, !is_new);
         report::wide_permissions(&recovery.snap_dir, log);
         if is_new && config.mode().is_member() {
             report::data_nearby(config, &recovery, disk.as_ref(), log);
-        }
-        // Ignore damage markers if the WAL is gone, since an operator may have removed it to reset
-        // the member. With `--auto-join` the markers always count, because the member resets
-        // itself.
-        if !is_new || config.mode().joins_by_itself() {
-            check_not_marked(&recovery, disk.as_ref())?;
         }
         let has_blank_log = blank_log.is_some();
         let (remotes, removed_peers) = (Vec::new(), Vec::new());
@@ -171,7 +165,7 @@ impl<'a> Startup<'a> {
             }
         } else if self.config.mode().joins_by_itself() {
             // With auto-join, never bootstrap from the flags: that could create a second cluster.
-            return self.recovery.open_existing(&self.disk).map_err(|e| explain(e, &self.recovery));
+            return self.recovery.open_existing(&self.disk).map_err(explain);
         } else if self.is_new {
             self.find_cluster(check_alone)?;
         }
@@ -185,7 +179,7 @@ impl<'a> Startup<'a> {
                 }
                 self.check_no_quorum(&removal).map(|()| true)
             };
-        self.recovery.open_checked(&self.disk, &may_force).map_err(|e| explain(e, &self.recovery))
+        self.recovery.open_checked(&self.disk, &may_force).map_err(explain)
     }
 
     /// Checks a recovery after which the member has not served yet, and records what this start has forced.
@@ -253,32 +247,11 @@ impl<'a> Startup<'a> {
     }
 }
 
-fn check_not_marked(recovery: &Recovery, disk: &dyn Disk) -> Result<(), StartError> {
-    let damaged = |why| StartError::Damaged(StartFailure::new(why, None));
-    if let Some(why) = outsider::why_diverged(&recovery.snap_dir)? {
-        return Err(damaged(why));
-    }
-    let Some(why) = recovery.marked(disk).map_err(|e| e.to_string())? else { return Ok(()) };
-    Err(damaged(format!(
-        "the data of this member is marked as damaged: {why}. With --auto-join the member replaces itself. To use the \
-         data all the same, delete {}",
-        recovery.member_dir().join(REPLACE).display()
-    )))
-}
-
-fn explain(error: RecoverError, recovery: &Recovery) -> StartError {
+fn explain(error: RecoverError) -> StartError {
     let why = match &error {
-        RecoverError::Wal(e @ WalError::Corrupt { .. }) => {
-            format!(
-                "cannot open the WAL in {}: {e}. {}",
-                recovery.wal_dir.display(),
-                damage::ADVICE
-            )
+        RecoverError::Wal(_) | RecoverError::Io(..) if error.is_damage() => {
+            format!("{error}. {DAMAGE_ADVICE}")
         }
-        RecoverError::Wal(e) => {
-            format!("cannot open the WAL in {}: {e}", recovery.wal_dir.display())
-        }
-        RecoverError::Io(..) if error.is_damage() => format!("{error}. {}", damage::ADVICE),
         other => other.to_string(),
     };
     match error {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 pub use self::judge::{Judge, Method};
-pub use self::origin::{Copied, OUTVOTED, OUTVOTED_TEXT, Origin};
+pub use self::origin::{Copied, OUTVOTED_TEXT, Origin};
 pub use self::round::{Round, Verdict};
 pub use self::search::Search;
 

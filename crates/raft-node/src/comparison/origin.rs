@@ -6,14 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use etch_disk::fs::{Disk, Open, read_all};
+use etch_disk::fs::Disk;
 use serde::{Deserialize, Serialize};
 
-/// The name of the file in `member/` that marks the data as an unverified snapshot.
-const COPIED: &str = "copied";
-/// The name of the file in `member/` that marks the data as different from the majority's.
-pub const OUTVOTED: &str = "outvoted";
-/// The error message for refusing data that has the [`OUTVOTED`] marker.
+use crate::directory::Mark;
+
+/// The error message for refusing data that has the mark [`Mark::Outvoted`].
 pub const OUTVOTED_TEXT: &str = "a majority of the voters had other data than this member; to use it all the same, delete the file member/outvoted";
 
 /// The origin of data that came from a snapshot and has not been verified yet.
@@ -48,10 +46,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Origin {
     /// Loads the `copied` marker file from `dir`, the `member` directory.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Arc<Self>> {
-        let path = dir.join(COPIED);
-        let copied = disk.exists(&path)?.then(|| {
-            let text = disk.open(&path, Open::Read).and_then(|file| read_all(file.as_ref()));
-            serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default()
+        let copied = Mark::Copied.is_set(disk.as_ref(), dir)?.then(|| {
+            let text = Mark::Copied.read(disk.as_ref(), dir).ok().flatten();
+            serde_json::from_str(&text.unwrap_or_default()).unwrap_or_default()
         });
         let copied = Mutex::new(copied);
         Ok(Arc::new(Self { disk, dir: dir.into(), copied, file: Mutex::default() }))
@@ -64,20 +61,14 @@ impl Origin {
 
     /// Whether a majority had other data when the member was last compared.
     pub fn was_outvoted(&self) -> io::Result<bool> {
-        self.disk.exists(&self.dir.join(OUTVOTED))
+        Mark::Outvoted.is_set(self.disk.as_ref(), &self.dir)
     }
 
     /// Creates or removes the `outvoted` marker file. `is_outvoted` is called under the lock, so
     /// the newest value wins if two calls race.
     pub fn store_outvoted(&self, is_outvoted: impl FnOnce() -> bool) -> io::Result<()> {
         let _file = lock(&self.file);
-        let path = self.dir.join(OUTVOTED);
-        match (is_outvoted(), self.was_outvoted()?) {
-            (true, false) => self.disk.open(&path, Open::Create)?.sync()?,
-            (false, true) => self.disk.remove(&path)?,
-            _ => return Ok(()),
-        }
-        self.disk.sync_dir(&self.dir)
+        Mark::Outvoted.set(self.disk.as_ref(), &self.dir, is_outvoted())
     }
 
     /// Durably marks the data as an unverified snapshot from `sender`. Must be called before the
@@ -87,15 +78,7 @@ impl Origin {
         let mut copied = self.get().unwrap_or_default();
         copied.index = copied.index.max(index);
         copied.senders.insert(sender);
-        // The JSON only grows, so the file needs no truncation. After a torn write, every voter
-        // counts as a sender.
-        let path = self.dir.join(COPIED);
-        let file = self
-            .disk
-            .open(&path, if self.disk.exists(&path)? { Open::Write } else { Open::Create })?;
-        file.write_at(&serde_json::to_vec(&copied)?, 0)?;
-        file.sync()?;
-        self.disk.sync_dir(&self.dir)?;
+        Mark::Copied.write(self.disk.as_ref(), &self.dir, &serde_json::to_string(&copied)?)?;
         *lock(&self.copied) = Some(copied);
         Ok(())
     }
@@ -108,6 +91,6 @@ impl Origin {
             return Ok(());
         }
         // No sync is needed: a marker that reappears after a crash only costs one more comparison.
-        self.disk.remove(&self.dir.join(COPIED))
+        self.disk.remove(&Mark::Copied.path(&self.dir))
     }
 }

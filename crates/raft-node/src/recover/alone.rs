@@ -15,18 +15,18 @@ use etch_api::pb::raftpb::{ConfState, Entry, HardState};
 use etch_api::pb::walpb;
 use etch_disk::backend::{self, Backend, Batch, Bolt};
 use etch_disk::fs::{Disk, Open};
-use etch_disk::snap::Snapshotter;
+use etch_disk::snap::{self, Snapshotter};
 use etch_disk::wal::{self, Wal};
 use etch_state::configuration::Difference;
 use etch_state::members::{Member, Members};
 use etch_state::raise::{Cause, raise_revision};
 use etch_state::{State, offline};
 
-use super::directory::exists;
 use super::error::at;
 use super::{Opening, RecoverError, Recovered, Recovery};
 use crate::SaveSnapshot;
 use crate::convert::entry_to_wal;
+use crate::directory::Purpose;
 use crate::driver::encode;
 use crate::tuning::TREE_COMMIT_BYTES;
 
@@ -34,7 +34,7 @@ use crate::tuning::TREE_COMMIT_BYTES;
 /// deleted at startup.
 const BUILDING: &str = "tmp.recovered";
 /// The file name of the complete new database, until it replaces the old one.
-pub(super) const RECOVERED: &str = "db.recovered";
+pub(crate) const RECOVERED: &str = "db.recovered";
 /// Bytes that are copied at a time.
 const PIECE: usize = 1 << 20;
 
@@ -46,17 +46,14 @@ impl Recovery {
     ///
     /// # Errors
     /// [`RecoverError::Refused`] if the log does not end at `last` (term, index), or the directory
-    /// is empty or marked as damaged.
+    /// is empty. [`RecoverError::Found`] if the directory's report does not allow a recovery.
     pub fn recover_alone(
         &self,
         disk: &Arc<dyn Disk>,
         last: (u64, u64),
         unix_ms: u64,
     ) -> Result<i64, RecoverError> {
-        if let Some(why) = self.marked(disk.as_ref())? {
-            return Err(RecoverError::Refused(format!("this member's data is damaged: {why}")));
-        }
-        let recovered = self.load(disk, Opening::Existing)?;
+        let recovered = self.load(disk, Opening::Existing(Purpose::Recover))?;
         let log = &recovered.member.log;
         let term = log.term_of(log.last()).unwrap_or(0);
         let index = log.last();
@@ -118,27 +115,19 @@ impl Recovery {
         Ok(revision)
     }
 
-    /// Installs the database that [`Recovery::recover_alone`] has built, if there is one. Each step may be repeated.
+    /// Installs the database that [`Recovery::recover_alone`] has built. Each step may be repeated.
     pub(super) fn finish_alone(&self, disk: &Arc<dyn Disk>) -> Result<(), RecoverError> {
         let path = self.snap_dir.join(RECOVERED);
-        if !exists(disk.as_ref(), &path)? {
-            return Ok(());
-        }
         let _lock = self.lock(disk.as_ref())?;
         let snapshot = snapshot_of(disk.as_ref(), &path).map_err(at(&path))?;
         let index = snapshot.index;
         let term = snapshot.term;
-        let files = Snapshotter::new(Arc::clone(disk), &self.snap_dir);
-        let newest = files.newest_record(&self.wal_dir, |_| Ok(true))?;
+        let newest =
+            snap::newest_record(disk.as_ref(), &self.snap_dir, &self.wal_dir, |_| Ok(true))?;
         let newest = newest.unwrap_or_else(|| walpb::Snapshot::of(0, 0, None));
-        let (mut wal, log) =
+        let (mut wal, _) =
             Wal::open_with(Arc::clone(disk), &self.wal_dir, &newest, self.wal, &mut ())?;
         if (newest.index(), newest.term()) != (index, term) {
-            if log.last_index + 1 != index || log.hard_state.term() >= term {
-                // The recovered database is stale: a program that ignores the file has since run on
-                // the old state.
-                return disk.remove(&path).map_err(at(&path));
-            }
             // This also makes the name of the database durable, before the WAL depends on it.
             let saved = Snapshotter::new(Arc::clone(disk), &self.snap_dir).save(&encode(&snapshot));
             saved.map_err(io::Error::other).map_err(at(&self.snap_dir))?;

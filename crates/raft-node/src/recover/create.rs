@@ -97,7 +97,7 @@ impl Recovery {
             _ => RecoverError::Io(new.database(), error),
         })?;
         let log = new.log_dir(&self.wal_dir).map_err(at(&self.wal_dir))?;
-        new.write_log(disk, &log, self.wal, None).map_err(at(&log))?;
+        new.write_log(disk, &log, self.wal).map_err(at(&log))?;
         new.publish(disk.as_ref()).map_err(at(new.work))
     }
 

@@ -1,26 +1,18 @@
-//! Inspects a data directory without opening it, marks it as damaged, and sets it aside.
+//! Tells whether a data directory is empty, reads its IDs, and sets it aside.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etch_api::pb::etcdserverpb::Metadata;
 use etch_disk::fs::{Disk, File, Open, absent_as_none, read_all, sync_dir_above};
 use etch_disk::wal::{self, RecordKind, SegmentName, WalError};
 use etch_disk::{backend, snap};
 use etch_state::offline;
-use prost::Message;
 
 use super::error::at;
 use super::{Identity, RecoverError, Recovery};
 use crate::restore::parent;
 
-/// The file in `member` that [`Recovery::mark_damaged`] writes.
-pub const REPLACE: &str = "replace";
-/// The name of the marker file in `member/` that a sole voter writes when it is contacted by the
-/// leader of a diverged cluster with the same cluster id. The marker keeps the data from being
-/// served again.
-pub const DIVERGED: &str = "diverged";
 /// The suffix that a member directory gets when it is renamed to make room for new data.
 const OLD: &str = ".old";
 /// The suffix that is used instead of `OLD` if the data is behind the data in `member.old`.
@@ -32,12 +24,6 @@ impl Recovery {
     /// Reads the member id and the cluster id from the WAL. The directory may be damaged: the
     /// beginning of the first or the last segment is enough.
     pub fn identity(&self, disk: &dyn Disk) -> Option<Identity> {
-        let ids: Metadata = self.log_metadata(disk)?;
-        Some(Identity { member: ids.node_id(), cluster: ids.cluster_id() })
-    }
-
-    /// Decodes the metadata of the WAL, if a segment has a readable copy.
-    pub(crate) fn log_metadata<M: Message + Default>(&self, disk: &dyn Disk) -> Option<M> {
         [u64::MAX, 0].into_iter().find_map(|index| {
             let mut found = None;
             // Records are visited only after their checksum is verified, so a later error does not
@@ -45,7 +31,7 @@ impl Recovery {
             // but not at the start of a segment.
             let _ = wal::valid_records(disk, &self.wal_dir, index, |_, kind, data| {
                 if kind == RecordKind::Metadata && found.is_none() {
-                    found = M::decode(data).ok();
+                    found = Identity::decode(data).ok();
                 }
             });
             found
@@ -56,7 +42,7 @@ impl Recovery {
     /// and during a restore.
     pub fn is_empty(&self, disk: &dyn Disk) -> bool {
         let check = || -> Result<bool, RecoverError> {
-            Ok(self.marked(disk)?.is_none()
+            Ok(self.distrust(disk)?.is_none()
                 && !exists(disk, &self.member_dir().with_file_name(snap::RESTORING))?
                 && self.has_blank_database(disk).map_err(at(&self.db()))?
                 && (!self.has_wal(disk)? || self.blank_log(disk)?.is_some()))
@@ -78,40 +64,9 @@ impl Recovery {
     }
 
     /// Whether there is a WAL, other than that of an interrupted [`Recovery::create_cluster`]. A directory that cannot be read is
-    /// an error, so that it is not mistaken for a lost WAL. So is a [misplaced log](Recovery::misplaced_log).
-    pub(super) fn has_wal(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        self.check_no_misplaced_log(disk)?;
+    /// an error, so that it is not mistaken for a lost WAL.
+    pub(crate) fn has_wal(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
         Ok(wal::exists(disk, &self.wal_dir)? && !self.is_half_created(disk)?)
-    }
-
-    /// Records durably that this member's data must not be served again, for damage that opening it does not find.
-    pub fn mark_damaged(&self, disk: &dyn Disk, why: &str) -> Result<(), RecoverError> {
-        let path = self.member_dir().join(REPLACE);
-        let write = || {
-            // Keep the reason in an existing marker file.
-            if !disk.exists(&path)? {
-                let file = disk.open(&path, Open::Create)?;
-                // The file's existence is the marker, so ignore a failure to write the reason to a
-                // full disk.
-                let _ = file.write_at(why.as_bytes(), 0).and_then(|()| file.sync());
-            }
-            disk.sync_dir(self.member_dir())
-        };
-        write().map_err(at(&path))
-    }
-
-    /// The reason why this member's data must not be served again, if a marker file gives one.
-    pub fn marked(&self, disk: &dyn Disk) -> Result<Option<String>, RecoverError> {
-        for path in [REPLACE, DIVERGED].map(|name| self.member_dir().join(name)) {
-            if !exists(disk, &path)? {
-                continue;
-            }
-            let text = disk.open(&path, Open::Read).and_then(|file| read_all(file.as_ref()));
-            let text = String::from_utf8_lossy(&text.unwrap_or_default()).replace('\0', "");
-            let why = if text.is_empty() { format!("{} exists", path.display()) } else { text };
-            return Ok(Some(why));
-        }
-        Ok(None)
     }
 
     /// Renames `member` to `member.old`, and moves a WAL in another place to `DIR.old`, replacing
@@ -172,7 +127,7 @@ impl Recovery {
 }
 
 /// [`Disk::exists`], with the path in the error.
-pub(super) fn exists(disk: &dyn Disk, path: &Path) -> Result<bool, RecoverError> {
+pub(crate) fn exists(disk: &dyn Disk, path: &Path) -> Result<bool, RecoverError> {
     disk.exists(path).map_err(at(path))
 }
 

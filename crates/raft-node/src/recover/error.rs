@@ -6,6 +6,8 @@ use std::{fmt, io};
 use etch_disk::backend::Damage;
 use etch_disk::wal::WalError;
 
+use crate::directory::{Finding, Purpose, Verdict};
+
 /// Why a directory cannot be served or changed.
 #[derive(Debug)]
 pub enum RecoverError {
@@ -13,7 +15,9 @@ pub enum RecoverError {
     Wal(WalError),
     /// An I/O operation on this file or directory has failed.
     Io(PathBuf, io::Error),
-    /// The WAL and the database do not belong together, or one of them is missing.
+    /// A finding about the directory forbids the operation.
+    Found(Finding),
+    /// The content of a file is not what its place demands.
     Mismatch(String),
     /// The database records that this member was removed from its cluster.
     Removed,
@@ -35,6 +39,7 @@ impl RecoverError {
                     | WalError::SnapshotMismatch { .. }
             ),
             Self::Io(_, error) => Damage::of(error).is_some(),
+            Self::Found(finding) => finding.kind.verdict(Purpose::Start) == Verdict::Damage,
             Self::Mismatch(_) => true,
             Self::Removed | Self::Refused(_) => false,
         }
@@ -42,7 +47,7 @@ impl RecoverError {
 }
 
 /// Adds the path to an error of the disk.
-pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> RecoverError {
+pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> RecoverError {
     move |error| RecoverError::Io(path.to_owned(), error)
 }
 
@@ -59,6 +64,7 @@ impl fmt::Display for RecoverError {
             Self::Removed => {
                 f.write_str("the member has been permanently removed from the cluster")
             }
+            Self::Found(finding) => write!(f, "{finding}"),
             Self::Mismatch(why) | Self::Refused(why) => f.write_str(why),
         }
     }

@@ -8,17 +8,15 @@
 
 use bytes::Bytes;
 use etch_api::pb::raftpb::{self, ConfChange, ConfChangeType, Entry, EntryType};
-use etch_disk::fs::Disk;
 use etch_disk::wal::{self, Wal};
 use etch_state::State;
 use etch_state::configuration::Configuration;
 use etch_state::members::Member;
 use prost::Message as _;
 
-use super::directory::exists;
 use super::reopen::commit_index;
 use super::{Identity, MemberParts, RecoverError, Recovery, conf_change};
-use crate::comparison::{OUTVOTED, OUTVOTED_TEXT};
+use crate::directory::{Purpose, Report};
 
 /// Decides whether `--force-new-cluster` is obeyed (`true`), ignored (`false`) or refused. It gets the member, the
 /// members that would be removed, and the member's partner: the other voter, if the cluster has exactly these two voters
@@ -51,7 +49,7 @@ impl Recovery {
     /// `may_force` ignores the flag. In that case, and after a refusal, nothing is changed.
     pub(super) fn force(
         &self,
-        disk: &dyn Disk,
+        report: &Report,
         identity: Identity,
         state: &State,
         wal: &mut Wal,
@@ -69,11 +67,9 @@ impl Recovery {
         let partner = voters.first().copied().filter(|_| is_pair);
         let is_obeyed = may_force(identity, &record(us, state, entries), &removed, partner);
         if !is_obeyed.map_err(|e| RecoverError::Refused(e.to_string()))? {
-            return Ok(None);
+            return report.allows(Purpose::Start).map(|()| None);
         }
-        if exists(disk, &self.member_dir().join(OUTVOTED))? {
-            return Err(RecoverError::Refused(OUTVOTED_TEXT.into()));
-        }
+        report.allows(Purpose::Recover)?;
         // This member becomes a voter before the others are removed, since raft needs at least one.
         let first = self.own_vote(state, us, &members, entries)?;
 

@@ -4,7 +4,6 @@
 //! Everything is built in a work directory, which is renamed to `member` when it is complete.
 
 pub mod digest;
-mod misplaced;
 
 use std::io;
 use std::path::{self, Path, PathBuf};
@@ -16,7 +15,7 @@ use etch_api::pb::raftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, HardState, Snapshot,
 };
 use etch_disk::backend::{self, Batch};
-use etch_disk::fs::{Disk, Open, sync_dir_above};
+use etch_disk::fs::{Disk, sync_dir_above};
 use etch_disk::snap::{DATABASE, MemberRecord, Snapshotter, encode_v2};
 use etch_disk::wal::{self, Wal};
 use etch_state::members::{Member, cluster_id};
@@ -24,17 +23,7 @@ use etch_state::offline;
 use prost::Message as _;
 
 /// The term in which a new cluster's log begins.
-const TERM: u64 = 1;
-/// A file beside the database with the [`RestoreId`] of the restore that has built the directory, in hex.
-pub(crate) const RESTORE_ID: &str = "restore-id";
-
-/// A field of a log's metadata that tells two restores apart, although they have the same IDs and
-/// indexes. etcd ignores the field, and copies it into each new segment.
-#[derive(prost::Message)]
-struct RestoreId {
-    #[prost(fixed64, optional, tag = "1000")]
-    id: Option<u64>,
-}
+pub(crate) const TERM: u64 = 1;
 
 /// A member's directory that is being built.
 pub struct NewDirectory<'a> {
@@ -74,15 +63,11 @@ impl NewDirectory<'_> {
 
     /// Writes the log of the new cluster: the addition of each member, all committed, and a raft snapshot after them.
     /// So a member that joins later gets the database, whose content the log lacks.
-    ///
-    /// `restore_id` is a random number, with which a start recognizes this log. The caller needs none if
-    /// it is the server, which knows its `--wal-dir`.
     pub fn write_log(
         &self,
         disk: &Arc<dyn Disk>,
         dir: &Path,
         options: wal::Options,
-        restore_id: Option<u64>,
     ) -> io::Result<()> {
         let mut members: Vec<&Member> = self.members.iter().collect();
         members.sort_by_key(|m| m.id);
@@ -98,8 +83,7 @@ impl NewDirectory<'_> {
             .save(&Snapshot::of(commit, TERM, conf_state.clone(), data))
             .map_err(io::Error::other)?;
 
-        let mut metadata = Metadata::of(self.us, cluster_id(self.members)).encode_to_vec();
-        metadata.extend(RestoreId { id: restore_id }.encode_to_vec());
+        let metadata = Metadata::of(self.us, cluster_id(self.members)).encode_to_vec();
         disk.create_dir_all(parent(dir))?;
         let write = || {
             let mut wal = Wal::create(Arc::clone(disk), dir, &metadata, options)?;
@@ -109,12 +93,6 @@ impl NewDirectory<'_> {
             wal.close()
         };
         write().map_err(io::Error::other)?;
-        if let Some(id) = restore_id {
-            let marker = disk.open(&self.snap_dir().join(RESTORE_ID), Open::Create)?;
-            marker.write_at(format!("{id:016x}\n").as_bytes(), 0)?;
-            marker.sync()?;
-            disk.sync_dir(&self.snap_dir())?;
-        }
         sync_parents(disk.as_ref(), dir)
     }
 

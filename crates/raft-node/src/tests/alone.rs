@@ -154,7 +154,7 @@ fn a_second_recovery_raises_the_revision_again() {
 fn a_member_that_is_not_as_it_was_chosen_is_refused() {
     let (disk, last) = survivor(false, vec![put("uncommitted")]);
     let refusal = |disk: &MemDisk, last| match small().recover_alone(&shared(disk), last, 0) {
-        Err(RecoverError::Refused(why)) => why,
+        Err(error @ (RecoverError::Refused(_) | RecoverError::Found(_))) => error.to_string(),
         other => panic!("{other:?}"),
     };
     for wrong in [(3, 4), (3, 6), (2, 5)] {
@@ -163,6 +163,7 @@ fn a_member_that_is_not_as_it_was_chosen_is_refused() {
     assert!(refusal(&MemDisk::new(), (0, 0)).contains("has no data"));
     small().mark_damaged(&disk, "entries are lost").expect("the disk has room");
     assert!(refusal(&disk, last).contains("entries are lost"));
+    small().set_mark(&disk, crate::directory::Mark::Replace, false).expect("the disk works");
     assert_eq!(World::start(disk, &small()).node.view().last_entry(), last);
 }
 
@@ -185,7 +186,7 @@ fn outvoted_data_cannot_be_forced_into_a_new_cluster() {
     write(&disk, "/data/member/outvoted", b"");
     let forced = Recovery { force_new_cluster: true, ..small() };
     let refusal = forced.open(&shared(&disk)).err().expect("it is refused");
-    assert!(refusal.to_string().contains("delete the file member/outvoted"), "{refusal}");
+    assert!(refusal.to_string().contains("delete /data/member/outvoted"), "{refusal}");
     assert_eq!(World::start(disk, &small()).node.view().last_entry(), last);
 }
 

@@ -8,6 +8,7 @@ use super::refusing_disk::{Refuses, RefusingDisk};
 use super::steps::{interrupt, layouts, read, shared, small, with_keys, write};
 use super::*;
 use crate::RecoverError;
+use crate::directory::Mark;
 
 const DB: &str = "/data/member/snap/db";
 
@@ -26,6 +27,10 @@ fn change_database(disk: &MemDisk, change: impl FnOnce(&mut Batch)) {
     let mut batch = Batch::new();
     change(&mut batch);
     file.commit(&mut batch).expect("the disk has room");
+}
+
+fn is_marked(recovery: &Recovery, disk: &MemDisk, why: &str) -> bool {
+    recovery.distrust(disk).unwrap().is_some_and(|finding| finding.what.ends_with(why))
 }
 
 fn failure(disk: &Arc<dyn Disk>) -> RecoverError {
@@ -148,12 +153,12 @@ fn a_blank_log_is_empty_unless_it_is_marked_or_being_restored() {
     let blank = MemDisk::new();
     assert!(small().is_empty(&blank));
     drop(Recovery { joins: Some(7), ..small() }.open(&shared(&blank)).expect("a new directory"));
-    assert!(small().is_empty(&blank) && small().marked(&blank).unwrap().is_none());
+    assert!(small().is_empty(&blank) && small().distrust(&blank).unwrap().is_none());
     for name in ["member/replace", "member/diverged", "member.restoring"] {
         let disk = blank.crash(Crash::KeepAll);
         write(&disk, Path::new("/data").join(name), b"why");
         assert!(!small().is_empty(&disk), "{name}");
-        assert_eq!(small().marked(&disk).unwrap().as_deref(), name.contains('/').then_some("why"));
+        assert_eq!(is_marked(&small(), &disk, "why"), name.contains('/'));
     }
 }
 
@@ -164,7 +169,7 @@ fn a_mark_is_durable_even_on_a_full_disk() {
         let disk = before.crash(Crash::KeepAll);
         disk.set_capacity(capacity);
         small().mark_damaged(&disk, "lost").expect("a name needs no room");
-        assert_eq!(small().marked(&disk.crash(Crash::LoseAll)).unwrap().as_deref(), Some(why));
+        assert!(is_marked(&small(), &disk.crash(Crash::LoseAll), why));
     }
 }
 
@@ -186,10 +191,11 @@ fn a_crash_while_setting_aside_keeps_the_damaged_copy_and_its_mark() {
             &before,
             |disk| recovery.set_aside(disk.as_ref()),
             |disk, is_done| {
-                let is_marked = recovery.marked(&disk).unwrap().as_deref() == Some("lost");
+                let is_marked = is_marked(&recovery, &disk, "lost");
                 assert!(if is_marked { !is_done } else { recovery.is_empty(&disk) });
                 recovery.set_aside(&disk).expect("it can be repeated");
                 assert!(recovery.is_empty(&disk));
+                copy.set_mark(&disk, Mark::Replace, false).expect("the disk works");
                 let kept = copy.open_existing(&shared(&disk)).expect("the copy is whole");
                 assert_eq!(kept.member.state.store().revision(), 4);
             },

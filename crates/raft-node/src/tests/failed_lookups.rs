@@ -44,7 +44,7 @@ fn an_error_hides_no_marker() {
     };
     for name in ["member/replace", "member/diverged"] {
         fail_each_access(&with(MemDisk::new(), name), |failing, _| {
-            assert!(!matches!(small().marked(failing.as_ref()), Ok(None)), "{name}");
+            assert!(!matches!(small().distrust(failing.as_ref()), Ok(None)), "{name}");
             assert!(!small().is_empty(failing.as_ref()), "{name}");
         });
     }

@@ -15,19 +15,19 @@ use crate::{RecoverError, SnapshotFile};
 const DB: &str = "/data/member/snap/db";
 const SNAPSHOT: &str = "/backup.db";
 
-fn founder() -> Member {
+pub(super) fn founder() -> Member {
     Member::new("a", &["http://a.example:2380".into()], "random", None)
 }
 
 /// An empty disk with the snapshot file of this database.
-fn with_snapshot(database: &[u8]) -> MemDisk {
+pub(super) fn with_snapshot(database: &[u8]) -> MemDisk {
     let disk = MemDisk::new();
     write(&disk, SNAPSHOT, &[database, &Sha256::digest(database)[..]].concat());
     disk
 }
 
 /// A database with three keys, at revision 4, and these further changes.
-fn database(change: impl FnOnce(&backend::Snapshot, &mut Batch)) -> Vec<u8> {
+pub(super) fn database(change: impl FnOnce(&backend::Snapshot, &mut Batch)) -> Vec<u8> {
     let disk = with_keys(&small(), 3);
     let file = Bolt::open(shared(&disk), Path::new(DB), small().backend).expect("it is whole");
     let mut batch = Batch::new();
@@ -42,7 +42,10 @@ fn snapshot_file() -> SnapshotFile {
     SnapshotFile { path: SNAPSHOT.into(), ..SnapshotFile::default() }
 }
 
-fn restore(disk: &MemDisk, root_hash: Option<&[u8]>) -> Result<crate::Identity, RecoverError> {
+pub(super) fn restore(
+    disk: &MemDisk,
+    root_hash: Option<&[u8]>,
+) -> Result<crate::Identity, RecoverError> {
     small().create_cluster(&shared(disk), founder(), Some(&snapshot_file()), root_hash)
 }
 

@@ -1,12 +1,12 @@
-//! Reports damaged or missing files, by summarizing the checks of `verify`.
+//! Reports the findings about the directory, and summarizes the checks of `verify`.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use etch_disk::backend::{Checked, Snapshot};
 use etch_disk::fs::{Open, RealDisk};
 use etch_disk::wal;
-use etch_raft_node::RecoverError;
+use etch_raft_node::directory::{self, Kind as Found, Purpose, Report, Verdict};
 use etch_raft_node::restore::digest;
 
 use super::facts::{Input, Log};
@@ -65,36 +65,26 @@ fn faults(read: impl FnOnce(&mut Findings<'_>)) -> (Option<String>, Option<Strin
 /// the database's pages, unless they are damaged.
 pub fn look(
     input: &Input,
+    report: Option<&Report>,
     database: &Snapshot,
     targets: &[Target],
     out: &mut Vec<Finding>,
 ) -> Option<Checked> {
-    let mut read = None;
     let mut log = None;
     let mut log_faults = 0;
     let mut files = None;
-    if let Input::Member { snap, wal } = input {
-        if let Some(place) =
-            etch_raft_node::Recovery::new(wal, snap).misplaced_log(&RealDisk::new())
-        {
-            out.push(misplaced_log(&place, wal, targets));
-        } else if is_empty(wal) {
-            out.push(no_log(wal, targets));
-        } else if let Err(why) = crate::files::check_log_fits(snap, wal, database) {
-            out.push(old_log(&why, targets));
-        } else {
-            log = faults(|found| {
-                read = verify::check_log(wal, snap, found);
-                log_faults = found.count;
-            })
-            .0;
-        }
+    if let (Input::Member { snap, .. }, Some(report)) = (input, report) {
+        log = faults(|found| {
+            verify::check_log(report, found);
+            log_faults = found.count;
+        })
+        .0;
         // A missing snapshot file is reported separately, by `missing`.
         files = faults(|found| verify::check_snapshots(snap, None, found)).0;
     }
     let mut checked = None;
     let (data, leases) = faults(|found| {
-        checked = verify::check_database(database, read.as_ref(), found);
+        checked = verify::check_database(database, found);
         if let Some(checked) = &checked {
             found.take("tree", torn::check_pages(database, checked));
         }
@@ -106,7 +96,7 @@ pub fn look(
     if let Some(what) = log {
         // Beside any other damage, the old files may have the last copy of some data.
         let is_only_fault = log_faults == 1 && data.is_none();
-        out.push(match read.and_then(|log| log.intact_from).filter(|_| is_only_fault) {
+        out.push(match report.and_then(first_needed_after_damage).filter(|_| is_only_fault) {
             Some(first) => damaged_old_log(what, &first, targets),
             None => error(
                 "damaged-log",
@@ -140,6 +130,14 @@ pub fn look(
         look_at_digest(path, targets, out);
     }
     checked
+}
+
+/// Returns the oldest segment that a start needs, if the start's segments are intact and an older segment is not.
+fn first_needed_after_damage(report: &Report) -> Option<PathBuf> {
+    let log = report.own_log().filter(|_| report.allows(Purpose::Start).is_ok())?;
+    wal::valid_snapshots(&RealDisk::new(), &log.dir).err()?;
+    let segments = wal::segments(&RealDisk::new(), &log.dir).ok()?;
+    Some(segments.into_iter().skip(1).rfind(|segment| segment.index <= log.start.index())?.path)
 }
 
 /// Returns the finding for damage before `first`, the oldest WAL segment that a start needs.
@@ -180,61 +178,63 @@ fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
     }
 }
 
-/// Returns the finding for an unreadable database. A missing database is harmless if the WAL has no
-/// snapshot, because the server then rebuilds it from the first entry.
-pub fn no_data(input: &Input, why: &io::Error, targets: &[Target]) -> Finding {
-    let (io::ErrorKind::NotFound, Input::Member { snap, wal }) = (why.kind(), input) else {
+/// Returns the finding for an unreadable database. A missing database is harmless if the report allows a start, because
+/// the server then rebuilds it from the first entry of the log.
+pub fn no_data(report: Option<&Report>, why: &io::Error, targets: &[Target]) -> Finding {
+    let Some(report) = report.filter(|report| report.database.snapshot.is_none()) else {
         let finding = Finding::new("damaged-database", why.to_string(), REPLACE);
         return finding.on(targets, |_| Some((Severity::Error, "does not start")));
     };
-    let what = format!("{} is missing", snap.join("db").display());
-    let newest = wal::newest_snapshot(&RealDisk::new(), wal);
-    let (severity, effect, action) = match newest.map(|note| note.map_or(0, |note| note.index())) {
-        Ok(0) => (Severity::Note, "rebuilds the database from the log", "nothing"),
-        Ok(_) => {
-            (Severity::Error, "does not start: failed to find database snapshot file", REPLACE)
-        }
-        Err(_) => (Severity::Error, "cannot rebuild the database: the log is unreadable", REPLACE),
+    let what = format!("{} is missing", report.database.path.display());
+    let (severity, effect, action) = if report.has(Found::Gap) || report.has(Found::OldDatabase) {
+        (Severity::Error, "does not start: failed to find database snapshot file", REPLACE)
+    } else if report.log.as_ref().is_none_or(|log| log.fault.is_some()) {
+        (Severity::Error, "cannot rebuild the database: the log is unreadable", REPLACE)
+    } else {
+        (Severity::Note, "rebuilds the database from the log", "nothing")
     };
     Finding::new("missing-database", what, action).on(targets, |_| Some((severity, effect)))
 }
 
-fn is_empty(wal: &Path) -> bool {
-    matches!(wal::exists(&RealDisk::new(), wal), Ok(false))
-}
+/// Converts a finding about the directory. The effect on etch is the start's own verdict.
+pub fn of_directory(found: &directory::Finding, targets: &[Target]) -> Finding {
+    use Severity::{Error, Note, Warning};
 
-/// Returns the finding for a restore that has written its log to `place` instead of `wal`.
-fn misplaced_log(place: &Path, wal: &Path, targets: &[Target]) -> Finding {
-    let (place, wal) = (place.display(), wal.display());
-    let what = format!("the data was restored without --wal-dir, so its log is in {place}");
-    let action = format!("move the files in {wal} away, and move the files of {place} there");
-    Finding::new("missing-log", what, action).on(targets, |target| match target {
-        Target::Etch => Some((Severity::Error, "does not start")),
-        Target::Etcd(_) => Some((Severity::Error, "does not start, or undoes the restore")),
-    })
-}
-
-/// Returns the finding for a log from before a restore. `why` also says what to do.
-fn old_log(why: &RecoverError, targets: &[Target]) -> Finding {
-    let what = "the log may be older than the restored database";
-    Finding::new("old-log", what, why.to_string()).on(targets, |target| match target {
-        Target::Etch => Some((Severity::Error, "does not start")),
-        Target::Etcd(_) => Some((Severity::Error, "undoes the restore")),
-    })
-}
-
-/// Returns the finding for a WAL directory that is missing or empty.
-fn no_log(wal: &Path, targets: &[Target]) -> Finding {
-    let what = format!("no log in {}", wal.display());
-    let action = "give the directory of the log with --wal-dir. If the log is lost, create a new member from the \
-     database with `snapshot restore --skip-hash-check`";
-    Finding::new("missing-log", what, action).on(targets, |target| match target {
-        Target::Etch => Some((Severity::Error, "does not start: there is no WAL")),
-        Target::Etcd(_) => Some((
-            Severity::Error,
+    const REFUSES: &str = "does not start";
+    let (code, severity, on_etcd) = match found.kind {
+        Found::UnfinishedRestore => {
+            ("unfinished-restore", Error, "starts without the restored data")
+        }
+        Found::OtherHistory => ("other-log", Error, "does not start, or mixes two histories"),
+        Found::OlderThanRestore => ("old-log", Error, "does not start, or undoes the restore"),
+        Found::RestoredWithoutLog => ("missing-log", Warning, "begins a new log from its flags"),
+        Found::RestoredByOldTool => {
+            ("old-restore", Warning, "does not serve from 3.6 on, if the member IDs have changed")
+        }
+        Found::MissingLog => (
+            "missing-log",
+            Error,
             "begins a new log, and loses all writes until the new log is as long as the old log",
-        )),
-    })
+        ),
+        Found::UnreadableLog | Found::DamagedLog => {
+            ("damaged-log", Error, "does not start, or loses the log entries after the damage")
+        }
+        Found::LogEndsEarly => ("short-log", Error, "does not start, or loses writes"),
+        Found::OldDatabase | Found::Gap => ("old-database", Error, REFUSES),
+        Found::UnknownMember => ("unknown-member", Error, "does not start, or does not serve"),
+        Found::Marked => ("marked", Error, "ignores the mark, and serves the data"),
+        Found::Outvoted => ("outvoted", Error, "ignores the mark, and serves the data"),
+        Found::Removed => ("removed", Error, REFUSES),
+    };
+    let finding = Finding::new(code, &found.what, &found.advice).on(targets, |target| {
+        Some(match (target, found.kind.verdict(Purpose::Start)) {
+            (Target::Etcd(_), _) => (severity, on_etcd),
+            (Target::Etch, Verdict::Allow) => (Note, "corrects it"),
+            (Target::Etch, Verdict::Warn) => (Warning, "serves only while a majority has its keys"),
+            (Target::Etch, _) => (Error, REFUSES),
+        })
+    });
+    if found.kind == Found::RestoredByOldTool { finding.repairable() } else { finding }
 }
 
 /// Reports a WAL whose first entries have been purged and that has no snapshot file to start from.

@@ -3,8 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use etch_cli::Failure;
 use etch_disk::backend::Snapshot;
 use etch_disk::fs::RealDisk;
+use etch_raft_node::directory::Report;
+use etch_raft_node::{RecoverError, Recovery};
 use etch_state::alarm::Alarms;
 use etch_state::configuration::{Configuration, Difference};
 use etch_state::members::Members;
@@ -12,7 +15,7 @@ use etch_state::version::Version;
 use etch_state::{auth, offline};
 
 use super::log::{LogSummary, Start};
-use crate::files;
+use crate::{failed, files};
 
 /// The last minor version of etcd that takes the raft configuration from the log. Up to this
 /// version, the member table in the database may be wrong.
@@ -33,6 +36,15 @@ impl Input {
         match self {
             Self::Member { snap, .. } => snap.join("db"),
             Self::Snapshot(path) => path.clone(),
+        }
+    }
+
+    /// Examines a member's directories. Returns `None` for a snapshot file, and for a database that cannot be opened.
+    pub fn report(&self) -> Result<Option<Report>, Failure> {
+        let Self::Member { snap, wal } = self else { return Ok(None) };
+        match Recovery::new(wal, snap).examine(&RealDisk::new()) {
+            Err(RecoverError::Io(path, _)) if path == self.database() => Ok(None),
+            report => report.map(Some).map_err(failed),
         }
     }
 }

@@ -61,7 +61,15 @@ impl Start {
     /// # Errors
     /// The log cannot be read.
     pub fn find(disk: &Arc<dyn Disk>, wal_dir: &Path, snap_dir: &Path) -> anyhow::Result<Self> {
-        let notes = wal::valid_snapshots(disk.as_ref(), wal_dir)?;
+        Self::among(disk, snap_dir, wal::valid_snapshots(disk.as_ref(), wal_dir)?)
+    }
+
+    /// Like [`Start::find`], but chooses among these snapshot records.
+    pub fn among(
+        disk: &Arc<dyn Disk>,
+        snap_dir: &Path,
+        notes: Vec<walpb::Snapshot>,
+    ) -> anyhow::Result<Self> {
         let files = Snapshotter::new(Arc::clone(disk), snap_dir);
         let found = files.find(&notes)?.snapshot;
         let newest = notes.into_iter().last();
@@ -155,6 +163,7 @@ impl LogSummary {
     }
 
     /// Returns the number of entries after the snapshot.
+    #[cfg(test)]
     pub fn len(&self) -> u64 {
         self.count
     }

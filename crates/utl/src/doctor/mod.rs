@@ -28,7 +28,7 @@ use etch_cli::{Args, Command, Failure, Flag, Matches};
 use etch_disk::backend::{Snapshot, open_read_only};
 use etch_disk::fs::{Open, RealDisk};
 use etch_gotext as go;
-use etch_raft_node::Recovery;
+use etch_raft_node::{Recovery, directory};
 use etch_state::version::ETCD;
 
 use self::facts::{Data, Input, Log};
@@ -164,7 +164,9 @@ impl Doctor<'_> {
 
     /// Runs all checks without changing any file.
     fn examine(&self, input: &Input) -> Result<Report, Failure> {
-        let opened = open(&input.database());
+        let report = input.report()?;
+        let database = report.as_ref().map(|report| report.database.path.clone());
+        let opened = open(&database.unwrap_or_else(|| input.database()));
         let data = opened.as_ref().ok().map(|(_, data)| data);
         let targets = self.targets(data.map(|data| data.version.minor));
         let mut out = Vec::new();
@@ -173,9 +175,11 @@ impl Doctor<'_> {
         etch_only::look(&self.settings, &targets, &mut out);
         self.settings.unit.look(&targets, &mut out);
         data_dir::look(&self.settings, config.as_ref(), input, self.path, &targets, &mut out);
+        let found = report.iter().flat_map(|report| &report.findings);
+        out.extend(found.map(|finding| damage::of_directory(finding, &targets)));
         match &opened {
             Ok((database, data)) => {
-                let checked = damage::look(input, database, &targets, &mut out);
+                let checked = damage::look(input, report.as_ref(), database, &targets, &mut out);
                 let in_use = checked.as_ref().map(|checked| checked.in_use);
                 storage::look(
                     data,
@@ -185,12 +189,12 @@ impl Doctor<'_> {
                     &mut out,
                 );
                 let has_checksums = checked.is_some_and(|it| it.bare_nodes < it.nodes);
-                self.judge(input, data, has_checksums, &targets, &mut out)?;
+                self.judge(input, report.as_ref(), data, has_checksums, &targets, &mut out)?;
             }
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
                 return Err(Failure::new(exit::ERROR, e.to_string()));
             }
-            Err(e) => out.push(damage::no_data(input, e, &targets)),
+            Err(e) => out.push(damage::no_data(report.as_ref(), e, &targets)),
         }
         if let Input::Member { snap, wal } = input {
             storage::look_around(snap, wal, data, &targets, &mut out);
@@ -204,6 +208,7 @@ impl Doctor<'_> {
     fn judge(
         &self,
         input: &Input,
+        report: Option<&directory::Report>,
         data: &Data,
         has_checksums: bool,
         targets: &[Target],
@@ -214,14 +219,13 @@ impl Doctor<'_> {
             versions::look(data, None, targets, out);
             return Ok(());
         };
-        // `damage::look` has reported a WAL that stays unreadable, but not an error that passes.
-        let is_reported = |f: &Finding| {
-            f.code.starts_with("damaged-") || matches!(f.code, "missing-log" | "old-log")
-        };
-        let log = match Log::read(wal, snap, data) {
-            Err(why) if !out.iter().any(is_reported) => return Err(Failure::new(exit::ERROR, why)),
-            log => log.ok(),
-        };
+        // The report has a WAL that stays unreadable, but not an error that passes.
+        let is_reported = out.iter().any(|finding| finding.code.starts_with("damaged-"));
+        let log =
+            match report.and_then(directory::Report::own_log).map(|_| Log::read(wal, snap, data)) {
+                Some(Err(why)) if !is_reported => return Err(Failure::new(exit::ERROR, why)),
+                log => log.and_then(Result::ok),
+            };
         versions::look(data, log.as_ref(), targets, out);
         if let Some(log) = &log {
             let (files, disk) = (Recovery::new(wal, snap), RealDisk::new());
@@ -230,7 +234,9 @@ impl Doctor<'_> {
             let may_drop = has_run_etch || stage.is_some_and(etch_config::may_drop_v2_content);
             versions::old_requests(log, may_drop, targets, out);
             damage::missing(wal, log, targets, out);
-            members::look(data, log, &self.settings, targets, out);
+            if report.is_none_or(|report| report.restored_members.is_empty()) {
+                members::look(data, log, &self.settings, targets, out);
+            }
         }
         Ok(())
     }

@@ -20,6 +20,8 @@ use etch_disk::fs::{File as DiskFile, Open};
 use etch_disk::snap::{self, MemberRecord, SnapError, Snapshotter, decode_v2, encode_v2};
 use etch_disk::wal::{self, Entries, Wal};
 use etch_gotext as go;
+use etch_raft_node::Recovery;
+use etch_raft_node::directory::Purpose;
 use etch_state::members::{Downgrade, Members};
 use etch_state::offline;
 use etch_state::version::Version;
@@ -55,6 +57,9 @@ pub fn run(
     }
     if let Some(damaged) = report.findings.iter().find(|f| is_damage(f)) {
         return Err(failed(format!("cannot repair damaged files: {}", damaged.what)));
+    }
+    if let Some(found) = input.report()? {
+        found.allows(Purpose::Recover).map_err(|why| failed(format!("cannot repair: {why}")))?;
     }
     let held = held.ok_or_else(|| failed("there is no database to repair"))?;
     let swaps = swap::plan(snap, wal).map_err(failed)?;
@@ -157,6 +162,11 @@ fn rebuild(doctor: &Doctor<'_>, snap: &Path, wal_dir: &Path) -> anyhow::Result<(
     set_aside_damaged(snap)?;
     let disk = files::disk();
     let options = backend::Options { grow: 0, ..backend::Options::default() };
+    let files = Recovery { backend: options.clone(), ..Recovery::new(wal_dir, snap) };
+    let restored = files.examine(disk.as_ref())?.restored_members;
+    if !restored.is_empty() {
+        files.store_restored_members(&disk, &restored)?;
+    }
     let bolt = Bolt::open(disk.clone(), &snap.join("db"), options)?;
     let data = Data::read(&bolt.snapshot())?;
     let log = Log::read(wal_dir, snap, &data)?;

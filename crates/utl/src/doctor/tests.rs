@@ -69,6 +69,7 @@ fn member_of(version: Version, changes: &[ConfChangeType]) -> Dir {
     let bolt =
         Bolt::open(Arc::clone(&disk), &snap.join("db"), backend::Options::default()).unwrap();
     let mut batch = offline::new_cluster(&bolt.snapshot(), &all, last, 1).unwrap();
+    batch.set_stamp(Some(backend::Stamp::default()));
     let mut members = Members::default();
     members.set_version(version, &mut batch);
     let downgrade = Downgrade { target_version: "3.6.0".into(), enabled: true };
@@ -172,7 +173,9 @@ fn a_log_that_begins_in_the_middle_gets_its_snapshot_file() {
     let dir = member_of(version, &[ConfChangeType::ConfChangeAddNode]);
     let database = dir.at("data/member/snap/db");
     let bolt = Bolt::open(files::disk(), &database, backend::Options::default()).unwrap();
-    bolt.commit(&mut offline::import(&bolt.snapshot(), &[], LAST).unwrap()).unwrap();
+    let mut batch = backend::Batch::new();
+    offline::set_consistent_index(&mut batch, LAST);
+    bolt.commit(&mut batch).unwrap();
     drop(bolt);
     let options = wal::Options { segment_bytes: 1 << 20, ..wal::Options::default() };
     let start = walpb::Snapshot::of(0, 0, None);

@@ -3,20 +3,19 @@
 
 mod ranking;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use etch_api::pb::etcdserverpb::Metadata;
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
 use etch_disk::backend::Snapshot;
 use etch_disk::fs::File;
-use etch_disk::wal;
+use etch_raft_node::directory::{Pending, Purpose, Report};
 use etch_raft_node::restore::digest;
 use etch_state::copies::CopyPosition;
 use etch_state::members::Members;
-use prost::Message as _;
 use serde_json::{Value, json};
 
 use crate::doctor::log::{LogSummary, Start};
@@ -59,19 +58,16 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     match &matches.args[..] {
         [] => Err(failed("requires at least 1 arg(s), only received 0")),
         [dir] if is_dir(&dir) && files::has_member(Path::new(dir)) => {
-            let member = files::open_member(Path::new(dir), matches)?;
-            show(matches, &Inspected::of_member(member)?.details)
+            show(matches, &Inspected::of_member(Path::new(dir), matches)?.details)
         }
         _ => ranking::run(matches),
     }
 }
 
 /// A copy of the data, opened for reading.
-pub struct Inspected {
+struct Inspected {
     /// The position at the end of the copy's log, or of its database if it has no log.
-    pub position: CopyPosition,
-    /// The highest index that is known to be committed.
-    pub commit: u64,
+    position: CopyPosition,
     /// The output for a single data directory. Empty for a snapshot file.
     details: Vec<Fact>,
     database: Snapshot,
@@ -88,40 +84,47 @@ impl Inspected {
         let position =
             torn::check_buckets(&database).and_then(|()| CopyPosition::read(&database, None));
         let position = position.map_err(|why| files::invalid(&why))?;
-        Ok(Self { commit: position.applied, position, details: Vec::new(), database, lock })
+        Ok(Self { position, details: Vec::new(), database, lock })
     }
 
     /// Reads the database and the log of a stopped member.
-    pub fn of_member(member: files::Member) -> Result<Self, Failure> {
-        let files::Member { database, lock, snap_dir, wal_dir } = member;
-        let (position, commit, details) = read(&database, &wal_dir, &snap_dir).map_err(failed)?;
-        Ok(Self { position, commit, details, database, lock })
+    fn of_member(dir: &Path, matches: &Matches) -> Result<Self, Failure> {
+        let files::Member { report, database, lock } =
+            files::open_member(dir, matches, Purpose::Recover)?;
+        let (position, details) =
+            read(&report, &database, &files::snap_dir(dir)).map_err(failed)?;
+        Ok(Self { position, details, database, lock })
     }
 }
 
-/// Returns the position of a member, its commit index, and the details for the output.
+/// Returns the position of a member, and the details for the output.
 fn read(
+    report: &Report,
     database: &Snapshot,
-    wal_dir: &Path,
     snap_dir: &Path,
-) -> anyhow::Result<(CopyPosition, u64, Vec<Fact>)> {
-    let disk = files::disk();
-    let start = Start::find(&disk, wal_dir, snap_dir)?;
-    let mut summary = LogSummary::default();
-    let log = wal::replay(disk.as_ref(), wal_dir, &start.note, &mut summary)?;
-    let ids = Metadata::decode(log.metadata).map_err(|e| anyhow!("metadata of the log: {e}"))?;
-    let last = start.note.index() + summary.len();
+) -> anyhow::Result<(CopyPosition, Vec<Fact>)> {
     let invalid = |e: io::Error| anyhow!(files::invalid(&e).text);
-    let members = Members::load(database).map_err(invalid)?;
-    let stored = CopyPosition::read(database, Some(ids.cluster_id())).map_err(invalid)?;
-    let mut position = CopyPosition { term: start.term(&summary, last), index: last, ..stored };
+    let members = match &report.restored_members[..] {
+        [] => Members::load(database).map_err(invalid)?,
+        restored => restored.iter().cloned().collect(),
+    };
+    let log = report.own_log().ok_or_else(|| anyhow!("there is no log"))?;
+    let ids = log.identity.ok_or_else(|| anyhow!("the log has no member ID"))?;
+    let stored = CopyPosition::read(database, Some(ids.cluster)).map_err(invalid)?;
+    let term = log.term_at(log.last).unwrap_or(0);
+    let mut position = CopyPosition { term, index: log.last, ..stored };
     // The database of a new member may have no table of members yet.
-    position.history.members.insert(ids.node_id());
+    position.history.members.insert(ids.member);
     let applied = position.applied;
     // After a crash, the WAL's commit index can be behind the database, which has only committed entries.
-    let commit = log.hard_state.commit().max(applied);
+    let commit = log.commit.max(applied);
     // Up to etcd 3.5, names are only in the log.
-    let published = start.attributes(&summary, last);
+    let mut published = BTreeMap::new();
+    if report.pending != Some(Pending::Recovery) {
+        let disk = files::disk();
+        let start = Start::among(&disk, snap_dir, vec![log.start.clone()])?;
+        published = start.attributes(&LogSummary::read(disk.as_ref(), &log.dir, &start)?, log.last);
+    }
     let name = |id| {
         let stored = || members.get(id).map(|member| member.name.clone());
         published
@@ -139,11 +142,11 @@ fn read(
         })
     });
     let details = vec![
-        ("Name", "name", name(ids.node_id()).into()),
-        ("Member ID", "memberID", format!("{:x}", ids.node_id()).into()),
-        ("Cluster ID", "clusterID", format!("{:x}", ids.cluster_id()).into()),
+        ("Name", "name", name(ids.member).into()),
+        ("Member ID", "memberID", format!("{:x}", ids.member).into()),
+        ("Cluster ID", "clusterID", format!("{:x}", ids.cluster).into()),
         ("Last term", "lastTerm", position.term.into()),
-        ("Last index", "lastIndex", last.into()),
+        ("Last index", "lastIndex", position.index.into()),
         ("Commit index", "commitIndex", commit.into()),
         ("Applied index", "appliedIndex", applied.into()),
         ("Revision", "revision", position.revision.into()),
@@ -151,7 +154,7 @@ fn read(
         ("Removed", "removed", members.removed().map(|id| format!("{id:x}")).collect()),
         ("Last raise", "lastRaise", (*position.history.raised_to.end()).into()),
     ];
-    Ok((position, commit, details))
+    Ok((position, details))
 }
 
 fn show(matches: &Matches, facts: &[Fact]) -> Result<(), Failure> {

@@ -86,8 +86,7 @@ fn read(path: &Path, matches: &Matches) -> Result<Inspected, Failure> {
     if !files::is_dir(path)? {
         return Inspected::of_file(path, matches);
     }
-    files::check_trusted(path)?;
-    Inspected::of_member(files::open_member(path, matches)?)
+    Inspected::of_member(path, matches)
 }
 
 /// Groups the copies so that all copies of a group have matching histories.

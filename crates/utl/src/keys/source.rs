@@ -5,12 +5,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use etch_api::pb::raftpb::Entry;
 use etch_cli::{Failure, Matches};
 use etch_disk::backend::{
     self, Backend, Batch, Committed, Received, Replacement, Shrunk, Snapshot,
 };
 use etch_disk::fs::File;
-use etch_disk::{snap, wal};
+use etch_raft_node::directory::{Log, Purpose};
 use etch_raft_node::restore::digest;
 use etch_state::State;
 
@@ -46,32 +47,16 @@ pub fn open(path: &Path, matches: &Matches) -> Result<(State, Arc<dyn File>), Fa
         }
         return Ok((load(root)?, lock));
     }
-    if matches!(path.join("member").try_exists(), Ok(false)) {
+    if !files::has_member(path) {
         return Err(failed(doctor::no_member(path)));
     }
-    let files::Member { database: root, lock, wal_dir, .. } = files::open_member(path, matches)?;
-    refuse_torn(&root)?;
-    let in_log =
-        |why: anyhow::Error| failed(format!("cannot read the WAL in {}: {why}", wal_dir.display()));
-    let disk = files::disk();
-    let snapshots = files::snapshots(path);
-    let mut state = load(root)?;
-    let newest =
-        snapshots.newest_record(&wal_dir, |_| Ok(true)).map_err(|why| in_log(why.into()))?;
-    let index = newest.map_or(0, |snapshot| snapshot.index());
-    if index > state.index()
-        && snap::was_sent(disk.as_ref(), snapshots.dir(), index).map_err(failed)?
-    {
-        // The member stopped after receiving a snapshot from the leader, but before installing it. Load the received
-        // database instead.
-        let sent = snapshots.db_path(index);
-        state = load(
-            backend::open_read_only(disk.as_ref(), &sent).map_err(|why| files::invalid(&why))?,
-        )?;
+    let files::Member { report, database, lock } =
+        files::open_member(path, matches, Purpose::Read)?;
+    refuse_torn(&database)?;
+    let mut state = load(database)?;
+    if let Some(log) = report.own_log() {
+        replay(&mut state, log, &report.unapplied(files::disk().as_ref()).map_err(failed)?)?;
     }
-    let log = salvage::log_after(path, &wal_dir, state.index()).map_err(in_log)?;
-    salvage::check_owner(&state.members(), &log).map_err(in_log)?;
-    replay(&mut state, &log)?;
     Ok((state, lock))
 }
 
@@ -82,10 +67,10 @@ fn load(root: Snapshot) -> Result<State, Failure> {
 
 /// Applies all WAL entries, even beyond the recorded commit index, which can lag behind
 /// acknowledged writes.
-fn replay(state: &mut State, log: &wal::Recovered) -> Result<(), Failure> {
-    let commit = log.hard_state.commit();
+fn replay(state: &mut State, log: &Log, entries: &[Entry]) -> Result<(), Failure> {
+    let commit = log.commit;
     let (committed, rest) =
-        log.entries.split_at(log.entries.partition_point(|entry| entry.index() <= commit));
+        entries.split_at(entries.partition_point(|entry| entry.index() <= commit));
     state.try_replay(committed).map_err(|why| files::invalid(&why))?;
     if state.index() < commit {
         return Err(failed(format!(

@@ -223,18 +223,14 @@ impl Machine for Simulated {
             return Err(Ended::Failed("it starts a member on a wrong disk".into()));
         }
         self.agent(|agent| agent.dialed.clear());
-        let marked = self.sim.with(|w| w.directory().marked(&w.members[host].disk));
-        let damage = match marked.map_err(|error| Ended::Failed(error.to_string()))? {
-            Some(why) => why,
-            None => match self.on_disk("starts", |w| w.start_member(host, start)).await {
-                Ok(()) => {
-                    archive::start_member(&self.sim, host);
-                    return Ok(());
-                }
-                Err(RecoverError::Removed) => return Err(Ended::Removed),
-                Err(error) if error.is_damage() => error.to_string(),
-                Err(error) => return Err(Ended::Failed(error.to_string())),
-            },
+        let damage = match self.on_disk("starts", |w| w.start_member(host, start)).await {
+            Ok(()) => {
+                archive::start_member(&self.sim, host);
+                return Ok(());
+            }
+            Err(RecoverError::Removed) => return Err(Ended::Removed),
+            Err(error) if error.is_damage() => error.to_string(),
+            Err(error) => return Err(Ended::Failed(error.to_string())),
         };
         self.sim.with(|w| {
             w.check_is_damaged(host, &damage);
