@@ -4,8 +4,8 @@
 mod alone;
 mod copy;
 mod create;
-mod directory;
 mod error;
+mod files;
 mod finish;
 mod force;
 mod inspect;
@@ -33,9 +33,9 @@ use raft::eraftpb::{ConfState, HardState};
 
 pub(crate) use self::alone::RECOVERED;
 pub use self::create::SnapshotFile;
-pub(crate) use self::directory::exists;
 pub use self::error::RecoverError;
 pub(crate) use self::error::at;
+pub(crate) use self::files::exists;
 use self::force::ForceCheck;
 pub use self::force::Forced;
 pub use self::markers::forget_removed_peers;

@@ -8,6 +8,7 @@ use etch_cli::{Command, Failure, Flag, Matches, progress::Progress};
 use etch_disk::backend::{Backend as _, Bolt, Erased};
 use etch_gotext as go;
 use etch_raft_node::Recovery;
+use etch_raft_node::directory::Mark;
 use etch_state::offline;
 use serde_json::json;
 
@@ -38,7 +39,7 @@ fn note_never_started(dir: &Path, bolt: &Bolt) -> Result<(), Failure> {
         return Ok(());
     }
     let recovery = Recovery::new(files::wal_dir(dir), files::snap_dir(dir));
-    recovery.set_never_started(files::disk().as_ref(), true).map_err(crate::failed)
+    recovery.set_mark(files::disk().as_ref(), Mark::NeverStarted, true).map_err(crate::failed)
 }
 
 fn defrag(dir: &Path, matches: &Matches) -> Result<(), Failure> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use etch_config::Config;
 use etch_disk::fs::Disk;
 use etch_os::logging::Logger;
-use etch_raft_node::directory::DAMAGE_ADVICE;
+use etch_raft_node::directory::{DAMAGE_ADVICE, Mark};
 use etch_raft_node::{Identity, MemoryShares, RecoverError, Recovered, Recovery};
 use etch_raft_transport::Client;
 use etch_state::members::Member as MemberRow;
@@ -174,7 +174,7 @@ impl<'a> Startup<'a> {
                 let urls: Vec<String> = others.iter().flat_map(|m| m.peer_urls.clone()).collect();
                 let own_urls = &us.peer_urls;
                 let removal = Removal { identity, own_urls, urls: &urls, is_stored: false };
-                if self.recovery.was_forced(self.disk.as_ref())? {
+                if self.recovery.has_mark(self.disk.as_ref(), Mark::Forced)? {
                     return join::may_force_again(self.config, &self.client(), &removal, partner);
                 }
                 self.check_no_quorum(&removal).map(|()| true)
@@ -203,8 +203,8 @@ impl<'a> Startup<'a> {
                 is_stored: true,
             })?;
         }
-        recovery.set_never_started(disk, false)?;
-        Ok(recovery.set_forced(disk, self.config.force_new_cluster)?)
+        recovery.set_mark(disk, Mark::NeverStarted, false)?;
+        Ok(recovery.set_mark(disk, Mark::Forced, self.config.force_new_cluster)?)
     }
 
     fn check_no_quorum(&self, removal: &Removal<'_>) -> anyhow::Result<()> {

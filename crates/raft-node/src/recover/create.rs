@@ -12,8 +12,8 @@ use etch_state::members::{Member, cluster_id};
 use etch_state::raise::{Cause, Restore, raise_revision};
 use etch_state::{State, offline};
 
-use super::directory::{exists, remove_durably};
 use super::error::at;
+use super::files::{exists, remove_durably};
 use super::{Identity, RecoverError, Recovery};
 use crate::restore::{NewDirectory, digest, parent, sync_parents};
 

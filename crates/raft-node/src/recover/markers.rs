@@ -15,26 +15,6 @@ impl Recovery {
         Ok(has_checksums && !self.has_mark(disk, Mark::NeverStarted)?)
     }
 
-    /// Durably records that the checksums in the database are no sign of a start, or deletes that record.
-    pub fn set_never_started(&self, disk: &dyn Disk, is_set: bool) -> Result<(), RecoverError> {
-        self.set_mark(disk, Mark::NeverStarted, is_set)
-    }
-
-    /// Whether the previous start had `--force-new-cluster`.
-    pub fn was_forced(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        self.has_mark(disk, Mark::Forced)
-    }
-
-    /// Durably records whether this start has `--force-new-cluster`.
-    pub fn set_forced(&self, disk: &dyn Disk, is_forced: bool) -> Result<(), RecoverError> {
-        self.set_mark(disk, Mark::Forced, is_forced)
-    }
-
-    /// Whether the data was recovered, and the member has not served at its stored peer URL since.
-    pub fn has_pending_recovery(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
-        self.has_mark(disk, Mark::RemovedPeers)
-    }
-
     /// Returns the peer URLs of the members that a recovery has removed, if the member has not served since.
     pub fn removed_peers(&self, disk: &dyn Disk) -> Result<Vec<String>, RecoverError> {
         let dir = self.member_dir();
@@ -42,7 +22,7 @@ impl Recovery {
         Ok(text.unwrap_or_default().lines().map(str::to_owned).collect())
     }
 
-    /// Durably records a recovery and the members that it has removed, so that the next start can ask them whether they
+    /// Durably records the members that a recovery has removed, so that the next start can ask them whether they
     /// still have a quorum. A repeated recovery removes no member, and keeps the record of the first recovery.
     pub fn save_removed_peers(
         &self,
@@ -52,7 +32,7 @@ impl Recovery {
         let urls = removed.iter().flat_map(|member| &member.peer_urls);
         let text: String = urls.map(|url| format!("{url}\n")).collect();
         if text.is_empty() {
-            return self.set_mark(disk, Mark::RemovedPeers, true);
+            return Ok(());
         }
         let dir = self.member_dir();
         Mark::RemovedPeers.write(disk, dir, &text).map_err(at(&Mark::RemovedPeers.path(dir)))
