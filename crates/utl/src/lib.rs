@@ -26,6 +26,7 @@ mod recover;
 mod restore;
 mod salvage;
 mod status;
+mod succession;
 mod tables;
 mod time;
 mod torn;
@@ -36,6 +37,7 @@ mod wal;
 
 use etch_cli::{Command, Failure, Flag, Matches, Program, Streams};
 
+pub use succession::discontinuity;
 pub use verify::snapshot as verify_snapshot;
 
 /// Creates the failure of a command, with the general exit status for errors.
