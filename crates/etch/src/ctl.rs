@@ -113,7 +113,7 @@ fn rename(command: &mut Command, name: &str) {
 }
 
 fn backup(matches: &Matches) -> Result<(), Failure> {
-    etch_ctl::backup::run(matches, etch_utl::verify_snapshot)
+    etch_ctl::backup::run(matches, etch_utl::verify_snapshot, etch_utl::discontinuity)
 }
 
 fn defrag(matches: &Matches) -> Result<(), Failure> {

@@ -1,5 +1,5 @@
-//! The directory of the `backup` command: naming backups, deleting old backups, and writing the
-//! metrics file.
+//! The directory of the `backup` command: naming backups, deleting old backups or setting them
+//! aside, and writing the metrics file.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write as _};
@@ -11,8 +11,9 @@ use anyhow::{anyhow, bail};
 use etch_gotext as go;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-use time::UtcDateTime;
+use time::{Duration, UtcDateTime};
 
+use super::Compare;
 use crate::download::{directory_of, target_of};
 
 /// The pattern of a backup's file name, in which `0` stands for any digit. Files with other names are never
@@ -23,6 +24,15 @@ const PATTERN: &str = "etch-00000000-000000.db";
 pub struct Directory {
     path: PathBuf,
     _lock: File,
+}
+
+/// The backups that [`Directory::set_aside`] has moved.
+pub struct SetAside {
+    pub count: usize,
+    /// The subdirectory that has the backups now.
+    pub to: PathBuf,
+    /// The name of the newest of these backups, and the reason for its move.
+    pub why: String,
 }
 
 impl Directory {
@@ -42,15 +52,48 @@ impl Directory {
         Ok(directory)
     }
 
-    /// The path of a backup that begins now.
-    pub fn next_path(&self) -> PathBuf {
-        let now = UtcDateTime::now();
-        let year = now.year();
-        let month = u8::from(now.month());
-        let day = now.day();
-        let (hour, minute, second) = now.as_hms();
-        self.path
-            .join(format!("etch-{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}.db"))
+    /// The path of a backup that begins now. A name that is taken gives way to that of the next
+    /// second, because the existing backup may have other data.
+    pub fn next_path(&self) -> anyhow::Result<PathBuf> {
+        let taken = self.files(|name| Some(name))?;
+        let mut time = UtcDateTime::now();
+        loop {
+            let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
+            let (hour, minute, second) = time.as_hms();
+            let name =
+                format!("etch-{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}.db");
+            let path = self.path.join(name);
+            if !taken.contains(&path) {
+                return Ok(path);
+            }
+            time += Duration::SECOND;
+        }
+    }
+
+    /// Moves the backups that the backup `new` does not continue to a subdirectory, which is never
+    /// pruned. A backup that cannot be read moves too. A damaged file stays, and is pruned by its age.
+    pub fn set_aside(&self, new: &Path, compare: Compare) -> anyhow::Result<Option<SetAside>> {
+        let mut moving = Vec::new();
+        for old in self.files(|name| Some(name))?.into_iter().filter(|path| path != new) {
+            let why = match compare(&old, new) {
+                Ok(why) => why,
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+                Err(error) => Some(format!("cannot be read: {}", go::os_error_text(&error))),
+            };
+            moving.extend(why.map(|why| (old, why)));
+        }
+        let Some((newest, why)) = moving.last() else { return Ok(None) };
+        let why = format!("{} {why}", newest.file_name().unwrap_or_default().display());
+        let stem = new.file_stem().unwrap_or_default().to_string_lossy();
+        let to = self.path.join(stem.replace("etch", "before"));
+        // The directory must be new, so that no move replaces a file.
+        let created = DirBuilder::new().mode(0o700).create(&to);
+        created.map_err(|e| anyhow!(go::io_error("mkdir", &to, &e)))?;
+        for (old, _) in &moving {
+            let moved = fs::rename(old, to.join(old.file_name().unwrap_or_default()));
+            moved.map_err(|e| anyhow!(go::io_error("rename", old, &e)))?;
+        }
+        Ok(Some(SetAside { count: moving.len(), to, why }))
     }
 
     /// Deletes all but the newest `keep` backups; 0 keeps all. The backup `new` is never deleted,

@@ -6,14 +6,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::anyhow;
 use etch_cli::{Args, Command, Failure, Flag, Matches, print_line};
+use etch_client::pb::ResponseHeader;
 use etch_client::{Client, Error, EtcdError};
 use etch_gotext as go;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use self::directory::Directory;
+use self::directory::{Directory, SetAside};
 use crate::connect::{Parts, span};
 use crate::download::{DownloadError, PartialFile, stalled};
 use crate::signals::Signals;
@@ -24,9 +25,12 @@ const LONG: &str = "Saves a snapshot as <directory>/etch-YYYYMMDD-HHMMSS.db, wit
 
 Give the endpoints of all members. The command uses the first member that answers a linearizable read, so the snapshot
 has every write that was acknowledged before. If the download fails, stalls or is damaged, the command tries another
-member. The command fails if no member has a leader. In that case, `snapshot save` still works.
+member. The command fails if the endpoints answer for different clusters, or if no member has a leader. Without a
+leader, `snapshot save` still works.
 
-The file gets its final name after it has passed the checks of `etchutl verify`. Only then are old backups deleted.";
+The file gets its final name after it has passed the checks of `etchutl verify`. Only then are old backups deleted.
+Backups of another cluster, or with writes that the new snapshot lacks, move to <directory>/before-YYYYMMDD-HHMMSS and
+are never deleted. The run that moves them saves its snapshot, and fails.";
 
 const EXAMPLE: &str = "  etchctl backup /var/backups/etch
   etchctl backup /var/backups/etch --keep=30 --quiet --metrics-file=/var/lib/prometheus/node-exporter/etch_backup.prom";
@@ -40,8 +44,12 @@ const WATCHDOG_DELAY: Duration = Duration::from_secs(10);
 /// error is an [`io::Error`] of another kind than `InvalidData`.
 pub type Verify = fn(&Path) -> anyhow::Result<()>;
 
+/// Returns why the second snapshot file cannot replace the first, or `None` if it can. An error of
+/// the kind `InvalidData` means that a file is no intact snapshot.
+pub type Compare = fn(&Path, &Path) -> io::Result<Option<String>>;
+
 /// Returns the definition of the `backup` command. The callback `run` must call [`run()`] with a
-/// [`Verify`] function, because this crate cannot read database files itself.
+/// [`Verify`] and a [`Compare`] function, because this crate cannot read database files itself.
 pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
     let short = "Saves a verified snapshot of an up-to-date member, and deletes old backups";
     let metrics =
@@ -71,9 +79,9 @@ pub fn command(run: fn(&Matches) -> Result<(), Failure>) -> Command {
 /// Runs the `backup` command.
 ///
 /// # Errors
-/// Fails if no backup was saved. Also fails after saving a backup if old backups cannot be deleted
-/// or the metrics file cannot be written.
-pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
+/// Fails if no backup was saved. Also fails after saving a backup if it does not continue the old
+/// backups, if old backups cannot be deleted, or if the metrics file cannot be written.
+pub fn run(matches: &Matches, verify: Verify, compare: Compare) -> Result<(), Failure> {
     let timeout = span(matches, "timeout");
     let stall_timeout = span(matches, "stall-timeout");
     if timeout.is_zero() || stall_timeout.is_zero() {
@@ -102,6 +110,16 @@ pub fn run(matches: &Matches, verify: Verify) -> Result<(), Failure> {
             format!("{} was saved, but a later step has failed: {why}", path.display()),
         )
     };
+    if let Some(SetAside { count, to, why }) = directory.set_aside(&path, compare).map_err(later)? {
+        let text = format!(
+            "{} was saved, but does not continue {count} older backup(s), which are now in {}: {why}",
+            path.display(),
+            to.display()
+        );
+        let advice = "if the cluster has lost its data, restore one of the older backups. After an \
+                      intended restore or a new installation, delete them when you no longer need them";
+        return Err(Failure::new(exit::ERROR, text).because(advice));
+    }
     directory.prune(&path, matches.unsigned("keep")).map_err(later)?;
     match matches.text("metrics-file") {
         "" => {}
@@ -143,29 +161,35 @@ struct SavedBackup {
     member_id: u64,
 }
 
-/// A member that is up to date, and so can be copied.
-struct UpToDateMember {
+/// A member that has answered, and so has told its cluster.
+struct Probed {
+    endpoint: String,
     client: Client,
+    cluster_id: u64,
     member_id: u64,
+    /// Why the member cannot be copied, if it is not up to date or is corrupt.
+    refusal: Option<String>,
 }
 
 impl Backup<'_> {
     /// Tries to save a backup from one member after another, and records in `failures` why each failed
     /// attempt failed.
     async fn save(&self, failures: &mut Vec<String>) -> Result<SavedBackup, Failure> {
-        let mut endpoints = self.endpoints().await.map_err(Attempt::give_up)?;
-        loop {
-            let (at, UpToDateMember { client, member_id }) =
-                self.choose(&endpoints).await.map_err(|refusals| {
-                    not_saved([&failures[..], &refusals[..]].concat().join("; "))
-                })?;
-            let endpoint = endpoints.remove(at);
+        let endpoints = self.endpoints().await.map_err(Attempt::give_up)?;
+        let (members, mut refusals) = self.probe_all(&endpoints).await;
+        check_one_cluster(&members)?;
+        for Probed { endpoint, client, member_id, refusal, .. } in members {
+            if let Some(why) = refusal {
+                refusals.push(why);
+                continue;
+            }
             match self.download(&client).await {
                 Ok((path, size)) => return Ok(SavedBackup { path, size, endpoint, member_id }),
                 Err(DownloadError::Source(why)) => failures.push(format!("{endpoint}: {why}")),
                 Err(DownloadError::Disk(why)) => return Err(not_saved(why)),
             }
         }
+        Err(not_saved([&failures[..], &refusals[..]].concat().join("; ")))
     }
 
     async fn endpoints(&self) -> Result<Vec<String>, Attempt> {
@@ -183,26 +207,23 @@ impl Backup<'_> {
         Ok(endpoints)
     }
 
-    /// Returns the index and member of the first endpoint that proves to be up to date, or the
-    /// errors of all endpoints. The endpoints are probed concurrently, so an endpoint that is down
-    /// causes no delay.
-    async fn choose(&self, endpoints: &[String]) -> Result<(usize, UpToDateMember), Vec<String>> {
-        let probe =
-            async |(at, endpoint): (usize, &String)| anyhow::Ok((at, self.probe(endpoint).await?));
-        let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(probe).collect();
-        let mut refusals = Vec::new();
+    /// Returns the members in the order of their answers, and the errors of the other endpoints.
+    /// Waits for every endpoint, because an emptied member is often the first to answer.
+    async fn probe_all(&self, endpoints: &[String]) -> (Vec<Probed>, Vec<String>) {
+        let mut probes: FuturesUnordered<_> = endpoints.iter().map(|it| self.probe(it)).collect();
+        let (mut members, mut errors) = (Vec::new(), Vec::new());
         while let Some(probed) = probes.next().await {
             match probed {
-                Ok(chosen) => return Ok(chosen),
-                Err(why) => refusals.push(why.to_string()),
+                Ok(member) => members.push(member),
+                Err(why) => errors.push(why.to_string()),
             }
         }
-        Err(refusals)
+        (members, errors)
     }
 
     /// Checks that the endpoint is up to date and has no CORRUPT alarm. A member that answers a
     /// linearizable read has applied everything that the cluster committed before the read.
-    async fn probe(&self, endpoint: &str) -> anyhow::Result<UpToDateMember> {
+    async fn probe(&self, endpoint: &str) -> anyhow::Result<Probed> {
         let failed = |error| anyhow!(fail::at(endpoint, &error));
         let client = self.parts.client_of(endpoint).await.map_err(|error| match error {
             Error::Deadline { .. } => {
@@ -212,19 +233,21 @@ impl Backup<'_> {
         })?;
         let asking = client.with_timeout(self.parts.limit);
         let status = asking.status(endpoint).await.map_err(failed)?;
-        let member_id = status.header.map_or(0, |header| header.member_id);
-        if status.errors.iter().any(|error| is_corrupt(error, member_id)) {
-            bail!("{endpoint}: the member has the alarm CORRUPT");
-        }
-        match asking.get("health").count_only().await {
-            Ok(_) => Ok(UpToDateMember { client, member_id }),
-            Err(_) if status.leader == 0 => Err(failed(EtcdError::NoLeader.into())),
-            Err(error) => Err(failed(error)),
-        }
+        let ResponseHeader { cluster_id, member_id, .. } = status.header.unwrap_or_default();
+        let refusal = if status.errors.iter().any(|error| is_corrupt(error, member_id)) {
+            Some(format!("{endpoint}: the member has the alarm CORRUPT"))
+        } else {
+            let error = asking.get("health").count_only().await.err();
+            let error =
+                error.map(|it| if status.leader == 0 { EtcdError::NoLeader.into() } else { it });
+            error.map(|error| fail::at(endpoint, &error))
+        };
+        Ok(Probed { endpoint: endpoint.to_owned(), client, cluster_id, member_id, refusal })
     }
 
     async fn download(&self, client: &Client) -> Result<(PathBuf, u64), DownloadError> {
-        let path = self.directory.next_path();
+        let path =
+            self.directory.next_path().map_err(|why| DownloadError::Disk(why.to_string()))?;
         let mut part =
             PartialFile::create(&path).map_err(|why| DownloadError::Disk(why.to_string()))?;
         let opened = tokio::time::timeout(self.stall_timeout, client.snapshot()).await;
@@ -235,6 +258,21 @@ impl Backup<'_> {
         part.commit(&path).map_err(|why| DownloadError::Disk(why.to_string()))?;
         Ok((path, size))
     }
+}
+
+/// Fails if two members have different cluster IDs, because only the operator knows which cluster is meant.
+fn check_one_cluster(members: &[Probed]) -> Result<(), Failure> {
+    let Some(first) = members.first() else { return Ok(()) };
+    let Some(other) = members.iter().find(|it| it.cluster_id != first.cluster_id) else {
+        return Ok(());
+    };
+    let why = format!(
+        "{} and {} are not one cluster: their cluster IDs are {:x} and {:x}",
+        first.endpoint, other.endpoint, first.cluster_id, other.cluster_id
+    );
+    let advice =
+        "one of them may have lost its data; give only the endpoints of the cluster to save";
+    Err(not_saved(why).because(advice))
 }
 
 /// Decides whether the member or the local file has caused a failed verification. The member is
