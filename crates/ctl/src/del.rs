@@ -7,7 +7,7 @@ use etch_client::Delete;
 use etch_gotext as go;
 
 use crate::connect::Ctl;
-use crate::{bad_args, groups, words};
+use crate::{bad_args, groups, surplus, words};
 
 /// How long the user has to cancel a range deletion after the warning.
 const WARNING_DELAY: Duration = Duration::from_secs(2);
@@ -15,7 +15,10 @@ const WARNING_DELAY: Duration = Duration::from_secs(2);
 /// Returns the definition of the `del` command.
 pub fn command() -> Command {
     let short = "Removes the specified key or range of keys [key, range_end)";
-    Command::new("del [options] <key> [range_end]", short, run).group(groups::KV).flags(flags())
+    Command::new("del [options] <key> [range_end]", short, run)
+        .extension("A range_end needs --range, and a prefix must not be empty. `del --from-key ''` deletes all keys.")
+        .group(groups::KV)
+        .flags(flags())
 }
 
 /// Returns the flags of `del`, which `del` lines in `txn` also accept.
@@ -37,8 +40,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     ctl.display.del(&answer)
 }
 
-/// Builds the delete request. For a key range without `--range`, first prints a warning and sleeps,
-/// so that the user can cancel.
+/// Builds the delete request. Refuses an empty prefix, and a key range without `--range`. Under the
+/// name `etcdctl`, such a range gets a warning and a delay, so that the user can cancel.
 pub fn request(matches: &Matches) -> Result<Delete, Failure> {
     let prefix = matches.is_on("prefix");
     let from_key = matches.is_on("from-key");
@@ -51,7 +54,11 @@ pub fn request(matches: &Matches) -> Result<Delete, Failure> {
         }
     };
     crate::get::check_range(prefix, from_key, end.is_some())?;
+    surplus::check_prefix(matches, key)?;
     if let Some(end) = end.filter(|_| !matches.is_on("range")) {
+        let why = "del takes one key: delete each key with its own del, or add --range to delete \
+                   all keys from the first argument up to the second";
+        surplus::refuse(matches, bad_args(why))?;
         eprintln!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within next 2 seconds to \
              cancel. You can provide `--range` flag to avoid the delay.",

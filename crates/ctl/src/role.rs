@@ -12,12 +12,13 @@ use crate::{bad_args, groups, surplus, words};
 pub fn command() -> Command {
     let short = "Role related commands. Use `etcdctl role --help` to see subcommands";
     let grant_usage = "grant-permission [options] <role name> <permission type> <key> [endkey]";
+    let all_keys = "A prefix must not be empty. `--from-key ''` grants all keys.";
     let children = vec![
         Command::new("add <role name>", "Adds a new role", add),
         Command::new("delete <role name>", "Deletes a role", delete),
         Command::new("get <role name>", "Gets detailed information of a role", get),
         Command::new("list", "Lists all roles", list),
-        Command::new(grant_usage, "Grants a key to a role", grant).flags(vec![
+        Command::new(grant_usage, "Grants a key to a role", grant).extension(all_keys).flags(vec![
             Flag::switch("prefix", "grant a prefix permission"),
             Flag::switch(
                 "from-key",
@@ -95,6 +96,7 @@ fn grant(matches: &Matches) -> Result<(), Failure> {
         _ => return Err(bad_args(format!("invalid permission type: {kind}"))),
     };
     let span = span(matches, keys)?;
+    surplus::check_prefix(matches, &keys[0])?;
     let ctl = Ctl::new(matches)?;
     let answer = ctl.ask(async |client| client.role_grant_permission(name, span, what).await)?;
     let said = format!("Role {name} updated\n");

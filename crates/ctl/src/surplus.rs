@@ -1,5 +1,5 @@
-//! Refuses input that a command would not use. Under the name `etcdctl`, such input is ignored as
-//! in etcd's tool, because scripts rely on that.
+//! Refuses input that a command would not use, or that selects more keys than it names. Under the
+//! name `etcdctl`, such input is accepted as in etcd's tool, because scripts rely on that.
 
 use etch_cli::{Failure, Matches};
 
@@ -17,5 +17,15 @@ pub fn check_keys(matches: &Matches, keys: &[String]) -> Result<(), Failure> {
     }
     let why =
         format!("too many arguments: expected a key and a range end, got {} keys", keys.len());
+    refuse(matches, bad_args(why))
+}
+
+/// Refuses `--prefix` with an empty key, which a variable that is not set gives. For commands that
+/// change something, and that also have `--from-key`.
+pub fn check_prefix(matches: &Matches, key: &str) -> Result<(), Failure> {
+    if !key.is_empty() || !matches.is_on("prefix") {
+        return Ok(());
+    }
+    let why = "the prefix is empty: to select all keys, give --from-key '' instead of --prefix ''";
     refuse(matches, bad_args(why))
 }
