@@ -8,11 +8,12 @@ use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::mirror::Syncer;
 use etch_client::{Client, EventType, GetResponse, Op, Tls, WatchResponse, delete, put, txn};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use etch_gotext as go;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 
 use crate::connect::{self, Ctl, Files, Login};
 use crate::display::print;
-use crate::fail::{failed, not_connected};
+use crate::fail::{failed, failed_to, not_connected};
 use crate::read_ahead::ReadAhead;
 use crate::{bad_args, exit, groups, trace, words};
 
@@ -22,10 +23,14 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// does not matter.
 const UNDER_WAY: usize = 64;
 
+const EXTRA_KEYS: &str = "Without --rev, the command first copies all keys. It fails before that copy if the destination's prefix has keys that
+the source lacks, unless you give --delete-extra or --keep-extra.";
+
 /// Returns the definition of the `make-mirror` command.
 pub fn command() -> Command {
     let short = "Makes a mirror at the destination etcd cluster";
     Command::new("make-mirror [options] <destination>", short, run)
+        .extension(EXTRA_KEYS)
         .group(groups::UTILITY)
         .flags(flags())
 }
@@ -45,6 +50,16 @@ fn flags() -> Vec<Flag> {
             "destination prefix to mirror a prefix to a different prefix in the destination cluster",
         ),
         Flag::switch("no-dest-prefix", "mirror key-values to the root of the destination cluster"),
+        Flag::switch(
+            "delete-extra",
+            "delete the keys in the destination's prefix that the source lacks",
+        )
+        .own(),
+        Flag::switch(
+            "keep-extra",
+            "keep the keys in the destination's prefix that the source lacks",
+        )
+        .own(),
         Flag::text(
             "dest-cert",
             "",
@@ -79,6 +94,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("make-mirror takes one destination argument"));
     };
     let renaming = Renaming::new(matches)?;
+    let extra = Extra::new(matches)?;
     // etcdctl asks for this password before that of the source.
     let user = matches.text("dest-user");
     let password = matches.text("dest-password");
@@ -93,7 +109,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let target = connect::connect(config, limit).await.map_err(not_connected)?;
         let done = AtomicU64::new(0);
         let mirror =
-            Mirror { target, renaming, done: &done, most: matches.unsigned("max-txn-ops") };
+            Mirror { target, renaming, extra, done: &done, most: matches.unsigned("max-txn-ops") };
         let told = async {
             loop {
                 tokio::time::sleep(REPORT_INTERVAL).await;
@@ -157,9 +173,51 @@ impl Renaming {
     }
 }
 
+/// What the initial copy does with the keys in the destination's prefix that the source lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Extra {
+    Refuse,
+    Delete,
+    Keep,
+}
+
+impl Extra {
+    fn new(matches: &Matches) -> Result<Self, Failure> {
+        let keeps = matches.is_on("keep-extra");
+        if !matches.is_on("delete-extra") {
+            let refuses = !keeps && matches.program.has_own_name();
+            return Ok(if refuses { Self::Refuse } else { Self::Keep });
+        }
+        if keeps {
+            return Err(bad_args("--delete-extra excludes --keep-extra"));
+        }
+        if matches.number("rev") > 1 {
+            return Err(bad_args("--delete-extra excludes --rev, which skips the first copy"));
+        }
+        let is_empty = |flag: &&str| matches.is_given(flag) && matches.text(flag).is_empty();
+        match ["prefix", "dest-prefix"].into_iter().find(is_empty) {
+            Some(flag) => Err(bad_args(format!(
+                "--{flag} is empty: with --delete-extra, give a prefix or leave out the flag"
+            ))),
+            None => Ok(Self::Delete),
+        }
+    }
+}
+
+/// Streams the keys under `prefix` in order. The revision 0 is the current revision.
+fn keys(
+    client: &Client,
+    prefix: &Bytes,
+    revision: i64,
+) -> impl Stream<Item = etch_client::Result<Bytes>> + Unpin + use<> {
+    let pieces = client.get(prefix).prefix().keys_only().rev(revision).stream();
+    pieces.map_ok(|piece| stream::iter(piece.kvs).map(|kv| Ok(kv.key))).try_flatten()
+}
+
 struct Mirror<'a> {
     target: Client,
     renaming: Renaming,
+    extra: Extra,
     done: &'a AtomicU64,
     /// The maximum number of operations in a transaction (`--max-txn-ops`).
     most: u64,
@@ -179,6 +237,9 @@ impl Mirror<'_> {
         // Watch during the initial copy, because the source may compact its history meanwhile.
         let mut updates = ReadAhead::new(syncer.updates().await.map_err(failed)?);
         if let Some(pieces) = base {
+            if self.extra != Extra::Keep {
+                self.settle_extra(source, syncer.revision()).await?;
+            }
             self.base(pieces, &mut bar).await?;
         }
         while let Some(update) = updates.next().await {
@@ -193,6 +254,40 @@ impl Mirror<'_> {
     fn count(&self, more: u64, bar: &mut Progress) {
         self.done.fetch_add(more, Ordering::Relaxed);
         bar.add(more);
+    }
+
+    /// Deletes or refuses the keys in the destination's prefix that the source lacks at `revision`.
+    async fn settle_extra(&self, source: &Client, revision: i64) -> Result<(), Failure> {
+        let unreadable =
+            |error| failed_to("list the destination's keys, which --keep-extra skips", error);
+        let mut copies = keys(&self.target, &self.renaming.to, 0);
+        let mut originals = keys(source, &self.renaming.from, revision).fuse();
+        // The renaming keeps the order of the keys, so one pass over both lists is enough.
+        let mut original: Option<Bytes> = None;
+        let mut deletes: Vec<Op> = Vec::new();
+        while let Some(key) = copies.try_next().await.map_err(unreadable)? {
+            while original.as_ref().is_none_or(|original| *original < key) {
+                let Some(next) = originals.try_next().await.map_err(failed)? else { break };
+                original = Some(self.renaming.of(&next));
+            }
+            if original.as_ref() == Some(&key) {
+                continue;
+            }
+            if self.extra == Extra::Refuse {
+                let text = format!(
+                    "the destination has keys that the source lacks, such as {}; nothing was copied",
+                    go::quote(&key)
+                );
+                let advice =
+                    "give --delete-extra to delete these keys, or --keep-extra to keep them";
+                return Err(Failure::new(exit::ERROR, text).because(advice));
+            }
+            deletes.push(delete(key).into());
+            if deletes.len() as u64 >= self.most {
+                self.commit(std::mem::take(&mut deletes)).await?;
+            }
+        }
+        if deletes.is_empty() { Ok(()) } else { self.commit(deletes).await }
     }
 
     /// Makes the initial copy of all keys at one revision.
@@ -218,11 +313,16 @@ impl Mirror<'_> {
     /// several if it exceeds `--max-txn-ops`.
     async fn apply(&self, update: WatchResponse) -> Result<(), Failure> {
         for ops in transactions(update, &self.renaming, self.most) {
-            let request = txn().then_all(ops).into_request();
-            let options = self.target.options().clone();
-            self.target.kv().txn(options, request).await.map_err(failed)?;
+            self.commit(ops).await?;
         }
         Ok(())
+    }
+
+    /// Sends one transaction to the destination.
+    async fn commit(&self, ops: Vec<Op>) -> Result<(), Failure> {
+        let request = txn().then_all(ops).into_request();
+        let options = self.target.options().clone();
+        self.target.kv().txn(options, request).await.map(drop).map_err(failed)
     }
 }
 
