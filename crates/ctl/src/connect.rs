@@ -86,6 +86,16 @@ impl Ctl {
         Self::start(Parts::new(matches)?, false)
     }
 
+    /// Connects for a download, which fails if no endpoint is reached within `--command-timeout`, or a
+    /// longer `--dial-timeout`. Under the name `etcdctl` it waits, as etcd's tool does.
+    pub fn for_download(matches: &Matches) -> Result<Self, Failure> {
+        let mut parts = Parts::new(matches)?;
+        if !parts.matches.is_given("command-timeout") {
+            parts.limit = parts.limit.max(parts.dial);
+        }
+        Self::start(parts, matches.program.has_own_name())
+    }
+
     fn start(mut parts: Parts, short: bool) -> Result<Self, Failure> {
         let limit = parts.limit;
         parts.config.dial_timeout =

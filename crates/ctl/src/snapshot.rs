@@ -14,8 +14,7 @@ use etch_gotext as go;
 use crate::connect::Ctl;
 use crate::display::print;
 use crate::download::{DownloadError, PartialFile};
-use crate::fail::text;
-use crate::{bad_args, exit, groups, log, signals, trace};
+use crate::{bad_args, exit, fail, groups, log, signals, trace};
 
 const EXAMPLE: &str = "  # Save snapshot to a given file
   etcdctl snapshot save /backup/etcd-snapshot.db
@@ -35,7 +34,8 @@ const EXAMPLE: &str = "  # Save snapshot to a given file
   # Save snapshot with desirable time format
   etcdctl snapshot save /mnt/backup/etcd/backup_$(date +%Y%m%d_%H%M%S).db";
 
-const BACKUP: &str = "It saves the data of one member, also if that is behind or has no leader, and waits while it is down.
+const BACKUP: &str = "It saves the data of one member, also if that is behind or has no leader.
+It fails if it cannot connect within --command-timeout. The download has no timeout, unless you give that flag.
 For regular backups, use `etchctl backup`.";
 
 /// Returns the definition of the `snapshot` command.
@@ -53,17 +53,16 @@ fn save(matches: &Matches) -> Result<(), Failure> {
     let [path] = &matches.args[..] else {
         return Err(bad_args("snapshot save expects one argument <filename>"));
     };
-    check_target(Path::new(path)).map_err(|why| Failure::new(exit::INTERRUPTED, why))?;
-    let ctl = Ctl::lasting(matches)?;
+    check_target(Path::new(path)).map_err(not_saved)?;
+    let ctl = Ctl::for_download(matches)?;
     // The download has no timeout unless `--command-timeout` is set explicitly, by flag or
     // variable.
     let is_bounded = ctl.matches.is_given("command-timeout");
-    let failed = |why: String| Failure::new(exit::INTERRUPTED, why);
     let endpoints = ctl.client.endpoints();
     let [endpoint] = &endpoints[..] else {
         let many = endpoints.join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{many}]");
-        return Err(failed(why));
+        return Err(not_saved(why));
     };
     if matches.program.explains() {
         trace::connections("snapshot save");
@@ -79,15 +78,19 @@ fn save(matches: &Matches) -> Result<(), Failure> {
             false => work.await,
             true => tokio::time::timeout(ctl.limit(), work)
                 .await
-                .unwrap_or_else(|_| Err(anyhow!("context deadline exceeded"))),
+                .unwrap_or_else(|_| Err(not_saved("context deadline exceeded"))),
         }
     });
-    let (version, losses) = fetched.map_err(|why| failed(why.to_string()))?;
+    let (version, losses) = fetched?;
     let mut said = format!("{losses}Snapshot saved at {path}\n");
     if !version.is_empty() {
         said.push_str(&format!("Server version {version}\n"));
     }
     print(said.as_bytes())
+}
+
+fn not_saved(why: impl std::fmt::Display) -> Failure {
+    Failure::new(exit::INTERRUPTED, why)
 }
 
 /// Refuses a target such as a device or a pipe, which the final rename would replace. A directory
@@ -106,18 +109,18 @@ fn check_target(path: &Path) -> anyhow::Result<()> {
 
 /// Downloads a snapshot to a temporary file, and renames that to `path` once it is complete and
 /// durable. Returns the server's version and its report of the damaged keys that it skipped.
-async fn fetch(client: &Client, endpoint: &str, path: &Path) -> anyhow::Result<(String, String)> {
-    let mut part = PartialFile::create(path)?;
+async fn fetch(client: &Client, endpoint: &str, path: &Path) -> Result<(String, String), Failure> {
+    let mut part = PartialFile::create(path).map_err(not_saved)?;
     signals::remove_on_signal(part.path().to_owned());
     log::line("info", "created temporary db file", &[("path", &part.path().to_string_lossy())]);
     let started = Instant::now();
-    let snapshot = client.snapshot().await.map_err(|e| anyhow!(refused(&e)))?;
+    let snapshot = client.snapshot().await.map_err(|error| refused(&error))?;
     let version = snapshot.version().to_owned();
     let losses = snapshot.losses().to_owned();
     log::line("info", "fetching snapshot", &[("endpoint", endpoint)]);
     let filled = part.fill(snapshot, Duration::MAX).await;
     let size =
-        filled.map_err(|(DownloadError::Source(why) | DownloadError::Disk(why))| anyhow!(why))?;
+        filled.map_err(|(DownloadError::Source(why) | DownloadError::Disk(why))| not_saved(why))?;
     let took = go::duration(started.elapsed());
     let fields = [
         ("endpoint", endpoint),
@@ -126,18 +129,18 @@ async fn fetch(client: &Client, endpoint: &str, path: &Path) -> anyhow::Result<(
         ("etcd-version", &version),
     ];
     log::line("info", "fetched snapshot", &fields);
-    part.commit(path)?;
+    part.commit(path).map_err(not_saved)?;
     log::line("info", "saved", &[("path", &path.to_string_lossy())]);
     Ok((version, losses))
 }
 
-/// Formats an error of the snapshot stream. For a refusal, Go's client shows the raw gRPC status.
-fn refused(error: &Error) -> String {
+/// Converts an error of the snapshot stream. For a refusal, Go's client shows the raw gRPC status.
+fn refused(error: &Error) -> Failure {
     match error {
         Error::Refused(Refusal { code, message, .. }) => {
-            format!("rpc error: code = {code:?} desc = {message}")
+            not_saved(format!("rpc error: code = {code:?} desc = {message}"))
         }
-        _ => text(error),
+        _ => Failure { code: exit::INTERRUPTED, ..fail::of_call(error) },
     }
 }
 
