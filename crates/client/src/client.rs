@@ -49,10 +49,11 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// When the ID changes, calls continue. All sessions, lease renewals and watches from before end with
 /// [`Error::ClusterMismatch`], because a restored lease may have lost its lock.
 ///
-/// **The client does not notice a loss of data that keeps the ID.** The ID comes from the peer URLs and
+/// **Only watches notice a loss of data that keeps the ID.** The ID comes from the peer URLs and
 /// `--initial-cluster-token`. So it stays if a single server or a whole cluster starts empty with its
-/// usual flags, or is restored without a new token. A recovery from a lost quorum can keep it too. Calls
-/// then succeed, a watch can miss events, and a lock can have two holders, so restart the program.
+/// usual flags, or is restored without a new token. A recovery from a lost quorum can keep it too. A watch
+/// then ends with [`Error::RevisionFell`], unless the cluster has reached the old revision again. Other
+/// calls succeed, and a lock can have two holders, so restart a program that holds locks.
 ///
 /// ```
 /// use etch_client::Client;

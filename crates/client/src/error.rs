@@ -60,6 +60,14 @@ pub enum Error {
         /// The oldest revision from which a watch can start.
         revision: i64,
     },
+    /// A resumed watch has found that the cluster's revision is lower than before, although the cluster
+    /// has the same ID. The cluster has lost data, or was restored. Read the keys again before you watch them.
+    RevisionFell {
+        /// The highest revision that the watch has seen.
+        seen: i64,
+        /// The revision of a later linearizable read.
+        found: i64,
+    },
     /// The buffer of a watch with [`crate::Overflow::Fail`] has overflowed.
     SlowConsumer,
     /// The lease has expired, was revoked, or could not be renewed in time.
@@ -127,7 +135,7 @@ impl Error {
             }
             Error::Deadline { .. } => Code::DeadlineExceeded,
             Error::Closed => Code::Canceled,
-            Error::Compacted { .. } => Code::OutOfRange,
+            Error::Compacted { .. } | Error::RevisionFell { .. } => Code::OutOfRange,
             Error::LeaseLost(_) => Code::NotFound,
             Error::Invalid(_) => Code::InvalidArgument,
             Error::ClusterMismatch { .. } | Error::OldCluster(_) => Code::FailedPrecondition,
@@ -251,6 +259,10 @@ impl fmt::Display for Error {
                  if calls keep failing after a restore, restart the program"
             ),
             Error::Compacted { .. } => f.write_str(EtcdError::Compacted.message()),
+            Error::RevisionFell { seen, found } => write!(
+                f,
+                "the cluster's revision has fallen from {seen} to {found}: it has lost data, or was restored"
+            ),
             Error::SlowConsumer => f.write_str("the watch's reader fell behind"),
             Error::LeaseLost(id) => write!(f, "lease {id:x} is lost"),
             Error::Invalid(why) => f.write_str(why),

@@ -128,6 +128,8 @@ impl Client {
 struct Position {
     cluster: u64,
     revision: i64,
+    /// The highest revision that the cluster has reported.
+    seen: i64,
 }
 
 enum State {
@@ -178,6 +180,7 @@ impl Follower {
                     Ok(response) => {
                         let last = response.events.last().map(revision_of);
                         position.revision = last.unwrap_or(response.header.revision);
+                        position.seen = position.seen.max(response.header.revision);
                         return Ok(last.map(|_| PrefixUpdate::Changes(response.events)));
                     }
                     Err(error) => {
@@ -207,7 +210,8 @@ impl Follower {
         while let Some(page) = pages.next().await.transpose()? {
             let header = page.header.unwrap_or_default();
             let found = header.cluster_id;
-            let position = Position { cluster: found, revision: header.revision };
+            let position =
+                Position { cluster: found, revision: header.revision, seen: header.revision };
             let expected = first.get_or_insert(position).cluster;
             if found != expected {
                 return Err(Error::ClusterMismatch { expected, found });
@@ -226,15 +230,18 @@ impl Follower {
         let key = if self.prefix.is_empty() { &b"\0"[..] } else { &self.prefix };
         let now = self.client.get(key).count_only().await?;
         let cluster = now.header.map_or(0, |header| header.cluster_id);
-        if cluster != position.cluster || now.revision() < position.revision {
+        if cluster != position.cluster || now.revision() < position.seen {
             return Ok(State::Empty);
         }
+        let position = Position { seen: now.revision(), ..position };
         Ok(State::Watching { position, watch, since: Instant::now() })
     }
 
     /// Handles the failure of a watch. Returns the error, unless listing the keys again is the remedy.
     fn interrupt(&mut self, position: Position, error: Error) -> Result<()> {
-        if error.is(EtcdError::Compacted) || matches!(error, Error::ClusterMismatch { .. }) {
+        let has_other_data =
+            matches!(error, Error::ClusterMismatch { .. } | Error::RevisionFell { .. });
+        if error.is(EtcdError::Compacted) || has_other_data {
             self.state = State::Empty;
             self.back_off();
             return Ok(());

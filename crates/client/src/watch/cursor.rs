@@ -18,6 +18,8 @@ pub(super) struct Cursor {
     /// duplicates. Unlike `next`, this field ignores progress notifications, because etcd
     /// before 3.4.25 and 3.5.8 may send a notification ahead of events that it covers.
     delivered: i64,
+    /// The highest revision that a server has reported to this watch.
+    seen: i64,
     /// The events of a fragmented response whose last fragment has not arrived yet.
     partial: Vec<Event>,
 }
@@ -41,7 +43,7 @@ impl Cursor {
         // The server assigns the ids.
         create.watch_id = 0;
         let next = create.start_revision.max(0);
-        Cursor { create, next, delivered: next, partial: Vec::new() }
+        Cursor { create, next, delivered: next, seen: 0, partial: Vec::new() }
     }
 
     /// The request that creates or resumes the watch.
@@ -53,8 +55,21 @@ impl Cursor {
         self.create.clone()
     }
 
+    /// Returns the highest revision that a server has reported to this watch.
+    pub fn seen(&self) -> i64 {
+        self.seen
+    }
+
+    /// Returns a read that reports the current revision, and needs only the watch's permission.
+    pub fn revision_request(&self) -> pb::RangeRequest {
+        let key = Some(self.create.key.clone()).filter(|key| !key.is_empty());
+        let key = key.unwrap_or_else(|| "\0".into());
+        pb::RangeRequest { key, count_only: true, ..Default::default() }
+    }
+
     /// Records that the server has created the watch.
     pub fn created(&mut self, header: &pb::ResponseHeader) {
+        self.seen = self.seen.max(header.revision);
         if self.next == 0 {
             self.next = header.revision + 1;
         }
@@ -98,6 +113,7 @@ impl Cursor {
         // come.
         self.next = self.next.max(last.unwrap_or(header_revision) + 1);
         self.delivered = last.map_or(self.delivered, |last| last + 1);
+        self.seen = self.seen.max(header_revision);
     }
 }
 

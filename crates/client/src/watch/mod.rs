@@ -269,7 +269,8 @@ impl Client {
     /// once and in order. While no member has a leader, a new or running watch waits.
     ///
     /// The watch ends with an error if its history is compacted, the server refuses it, a required leader is missing, its buffer
-    /// overflows with [`Overflow::Fail`], the cluster gets a new ID, or the client is closed.
+    /// overflows with [`Overflow::Fail`], the cluster gets a new ID, or the client is closed. A watch that resumes at a
+    /// cluster with a lower revision than before ends with [`Error::RevisionFell`](crate::Error::RevisionFell).
     /// [`Client::follow_prefix`] continues after errors.
     pub fn watch(&self, key: impl IntoBytes) -> Watch {
         let create = pb::WatchCreateRequest { key: key.into_bytes(), ..Default::default() };

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use etch_api::Method;
 use etch_api::pb::etcdserverpb as pb;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture as _};
 use pb::watch_request::RequestUnion;
 use tokio::sync::{mpsc, oneshot};
 
@@ -16,6 +18,7 @@ use crate::call::hub::Hub;
 use crate::call::link::{Link, LinkEvent};
 use crate::call::{CallOptions, Core};
 use crate::error::{Error, EtcdError, Result};
+use crate::header::HasHeader as _;
 
 /// The longest pause between attempts to open the stream again.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -78,6 +81,8 @@ pub(super) struct Task {
     link: Link<pb::WatchRequest, pb::WatchResponse>,
     /// The number of stream failures since a watch was last created or got a response.
     failures: u32,
+    /// The running read of [`Task::check_revision`]. It yields the watches that must end.
+    check: Fuse<BoxFuture<'static, Vec<(u64, Error)>>>,
 }
 
 impl Drop for Task {
@@ -105,6 +110,7 @@ impl Task {
             ids: HashMap::new(),
             requested: VecDeque::new(),
             failures: 0,
+            check: Fuse::terminated(),
         }
     }
 
@@ -124,6 +130,7 @@ impl Task {
                     None => return self.close(&Error::Closed),
                     Some(command) => self.command(command),
                 },
+                lost = &mut self.check => self.end_lost(lost),
                 event = self.link.next() => match event {
                     LinkEvent::Opening => self.ask_all(),
                     LinkEvent::Message(response) => self.response(response).await,
@@ -207,6 +214,8 @@ impl Task {
     /// Drops the stream, and schedules it to be reopened at once with all watches that are not
     /// paused.
     fn reset(&mut self) {
+        // The next server may have other data than the server that answers the running read.
+        self.check = Fuse::terminated();
         self.requested.clear();
         self.ids.clear();
         for (_, entry) in self.entries.extract_if(.., |_, e| !e.resumes && e.made.is_none()) {
@@ -308,10 +317,47 @@ impl Task {
         entry.cursor.created(&header);
         entry.state = State::Live(id);
         self.ids.insert(id, key);
-        if let Some((made, commands)) = entry.made.take() {
+        if header.revision < entry.cursor.seen() {
+            let request = entry.cursor.revision_request();
+            self.check_revision(request);
+        } else if let Some((made, commands)) = entry.made.take() {
             let reader = Reader { queue: entry.queue.clone(), key, commands, ended: false };
             // If the receiver is gone, dropping the stream cancels the watch.
             let _ = made.send(Ok(WatchStream::new(header, reader)));
+        }
+    }
+
+    /// Finds out why a watch has resumed at a lower revision than it has seen. The member may only lag,
+    /// so the evidence is a linearizable read, which covers all that the watches have seen before it.
+    fn check_revision(&mut self, request: pb::RangeRequest) {
+        if !self.check.is_terminated() {
+            return;
+        }
+        let seen: Vec<_> = self.entries.iter().map(|(key, e)| (*key, e.cursor.seen())).collect();
+        let (core, options) = (self.core.clone(), self.options.clone());
+        let check = async move {
+            let found = loop {
+                let read: Result<pb::RangeResponse> =
+                    core.call(&options, Method::Range, request.clone()).await;
+                match read {
+                    Ok(response) => break response.revision(),
+                    Err(error) => tracing::debug!(%error, "cannot read the revision for a watch"),
+                }
+                tokio::time::sleep(PAUSE_MAX).await;
+            };
+            let lost = seen.into_iter().filter(|(_, seen)| *seen > found);
+            lost.map(|(key, seen)| (key, Error::RevisionFell { seen, found })).collect::<Vec<_>>()
+        };
+        self.check = check.boxed().fuse();
+    }
+
+    /// Ends these watches, also on the server.
+    fn end_lost(&mut self, lost: Vec<(u64, Error)>) {
+        for (key, error) in lost {
+            if let Some(&Entry { state: State::Live(id), .. }) = self.entries.get(&key) {
+                self.cancel(id);
+            }
+            self.end(key, error);
         }
     }
 

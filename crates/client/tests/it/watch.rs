@@ -100,6 +100,71 @@ fn resumes_after_the_server_was_killed_and_started_again() {
     });
 }
 
+#[test]
+fn a_watch_ends_when_its_server_has_lost_its_data() {
+    each(async |mut server| {
+        let client = server.client().await;
+        client.put("k", "0").await.expect("put");
+        let mut all = client.watch("").prefix().await.expect("watch");
+        let mut future = client.watch("k").rev(100).await.expect("watch");
+        client.put("k", "1").await.expect("put");
+        assert_eq!(values(&mut all, 1).await, ["1"]);
+        server.wipe().await;
+        assert_eq!(all.next().await, Some(Err(Error::RevisionFell { seen: 3, found: 1 })));
+        assert_eq!(future.next().await, Some(Err(Error::RevisionFell { seen: 2, found: 1 })));
+
+        let mut again = client.watch("k").await.expect("watch");
+        client.put("k", "2").await.expect("put");
+        assert_eq!(values(&mut again, 1).await, ["2"]);
+    });
+}
+
+/// The watch resumes at a member that lags. Only the third linearizable read shows a lower revision:
+/// the first read fails, and the second has the revision that the watch has seen.
+#[test]
+fn only_a_linearizable_read_shows_that_data_is_lost() {
+    run(async {
+        let header = |revision| Some(pb::ResponseHeader { revision, ..Default::default() });
+        let answered = std::sync::Arc::new(tokio::sync::Notify::new());
+        let reads = answered.clone();
+        let (go_on, gate) = tokio::sync::watch::channel(false);
+        let server = Mock::start(move |mut call| {
+            let (answered, mut gate) = (reads.clone(), gate.clone());
+            async move {
+                if call.head.uri.path().ends_with("/Range") {
+                    assert!(
+                        !call.next::<pb::RangeRequest>().await.expect("a request").serializable
+                    );
+                    if call.number == 2 {
+                        return call.end(8, "etcdserver: too many requests");
+                    }
+                    let header = header(if call.number == 3 { 9 } else { 8 });
+                    call.say(&pb::RangeResponse { header, ..Default::default() });
+                    call.end(0, "");
+                    return answered.notify_one();
+                }
+                call.next::<pb::WatchRequest>().await.expect("a request");
+                let header = header(if call.number == 0 { 9 } else { 5 });
+                call.say(&pb::WatchResponse { header, created: true, ..Default::default() });
+                match call.number {
+                    0 => {}
+                    1 => drop(gate.wait_for(|is_open| *is_open).await),
+                    _ => drop(call.next::<pb::WatchRequest>().await),
+                }
+                call.end_without_status();
+            }
+        })
+        .await;
+        let client = crate::common::client(&server.endpoint).await;
+        let mut watch = client.watch("a").await.expect("watch");
+        answered.notified().await;
+        let early = tokio::time::timeout(Duration::from_millis(100), watch.next()).await;
+        assert!(early.is_err(), "{early:?}");
+        go_on.send_replace(true);
+        assert_eq!(watch.next().await, Some(Err(Error::RevisionFell { seen: 9, found: 8 })));
+    });
+}
+
 /// When etcd is stopped, it ends its streams over TLS without a gRPC status. The client must reopen
 /// such a stream.
 #[test]
