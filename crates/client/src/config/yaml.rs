@@ -10,11 +10,11 @@ use super::{Config, Pem, Tls, parse_duration};
 use crate::error::{Error, Result};
 
 /// The content of a YAML configuration file. Unknown keys are errors, so that a misspelled setting
-/// is not ignored.
+/// is not ignored. A key without a value counts as absent, as in Go's client.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 struct File {
-    endpoints: Vec<String>,
+    endpoints: Option<Vec<String>>,
     auto_sync_interval: Option<Span>,
     dial_timeout: Option<Span>,
     dial_keep_alive_time: Option<Span>,
@@ -23,17 +23,17 @@ struct File {
     max_call_send_msg_size: Option<usize>,
     #[serde(alias = "MaxCallRecvMsgSize")]
     max_call_recv_msg_size: Option<usize>,
-    username: String,
-    password: String,
-    token: String,
-    reject_old_cluster: bool,
-    permit_without_stream: bool,
+    username: Option<String>,
+    password: Option<String>,
+    token: Option<String>,
+    reject_old_cluster: Option<bool>,
+    permit_without_stream: Option<bool>,
     max_unary_retries: Option<u32>,
     backoff_wait_between: Option<Span>,
     backoff_jitter_fraction: Option<f64>,
-    require_leader: bool,
-    insecure_transport: bool,
-    insecure_skip_tls_verify: bool,
+    require_leader: Option<bool>,
+    insecure_transport: Option<bool>,
+    insecure_skip_tls_verify: Option<bool>,
     cert_file: Option<String>,
     key_file: Option<String>,
     trusted_ca_file: Option<String>,
@@ -60,11 +60,17 @@ impl Span {
 }
 
 impl Config {
-    /// Reads a YAML file.
+    /// Reads a YAML file in UTF-8, or in UTF-16 with a byte order mark.
     pub fn from_yaml_file(path: impl AsRef<Path>) -> Result<Config> {
         let path = path.as_ref();
-        let text = std::fs::read_to_string(path)
+        let bytes = std::fs::read(path)
             .map_err(|e| Error::Invalid(format!("cannot read {}: {e}", path.display())))?;
+        let (text, _, is_invalid) = encoding_rs::UTF_8.decode(&bytes);
+        // UTF-16 without a byte order mark can pass as valid UTF-8 that has NUL characters.
+        if is_invalid || text.contains('\0') {
+            let why = format!("{} has another encoding; save it as UTF-8", path.display());
+            return Err(Error::Invalid(why));
+        }
         Config::from_yaml(&text)
     }
 
@@ -89,7 +95,7 @@ impl Config {
             ))
         })?;
         let mut file = file.unwrap_or_default();
-        let mut config = Config::new(std::mem::take(&mut file.endpoints));
+        let mut config = Config::new(file.endpoints.take().unwrap_or_default());
         for (key, span, field) in [
             ("auto-sync-interval", file.auto_sync_interval.take(), &mut config.auto_sync_interval),
             ("dial-timeout", file.dial_timeout.take(), &mut config.dial_timeout),
@@ -131,27 +137,30 @@ impl File {
             self.max_unary_retries.filter(|&n| n > 0).unwrap_or(config.max_unary_retries);
         config.backoff_jitter_fraction =
             self.backoff_jitter_fraction.unwrap_or(config.backoff_jitter_fraction);
-        config.username = std::mem::take(&mut self.username);
-        config.password = std::mem::take(&mut self.password);
-        config.token = std::mem::take(&mut self.token);
-        config.reject_old_cluster = self.reject_old_cluster;
-        config.permit_without_stream = self.permit_without_stream;
-        config.require_leader = self.require_leader;
+        config.username = self.username.take().unwrap_or_default();
+        config.password = self.password.take().unwrap_or_default();
+        config.token = self.token.take().unwrap_or_default();
+        config.reject_old_cluster = self.reject_old_cluster.unwrap_or_default();
+        config.permit_without_stream = self.permit_without_stream.unwrap_or_default();
+        config.require_leader = self.require_leader.unwrap_or_default();
     }
 
     fn tls(self) -> Result<Option<Tls>> {
-        if self.insecure_transport {
+        if self.insecure_transport.unwrap_or_default() {
             return Ok(None);
         }
+        let given = |text: Option<String>| text.filter(|text| !text.is_empty());
         let mut tls = Tls::new();
-        tls.ca = self.trusted_ca_file.or(self.ca_file).map(|path| Pem::File(path.into()));
-        tls.server_name = self.server_name;
-        tls.identity = match (self.cert_file, self.key_file) {
+        tls.ca =
+            given(self.trusted_ca_file).or(given(self.ca_file)).map(|path| Pem::File(path.into()));
+        tls.server_name = given(self.server_name);
+        tls.identity = match (given(self.cert_file), given(self.key_file)) {
             (Some(cert), Some(key)) => Some((Pem::File(cert.into()), Pem::File(key.into()))),
             (None, None) => None,
             _ => return Err(Error::Invalid("cert-file needs key-file, and the reverse".into())),
         };
-        Ok(Some(if self.insecure_skip_tls_verify { tls.dangerously_skip_verify() } else { tls }))
+        let skips_verify = self.insecure_skip_tls_verify.unwrap_or_default();
+        Ok(Some(if skips_verify { tls.dangerously_skip_verify() } else { tls }))
     }
 }
 
@@ -201,6 +210,31 @@ server-name: s
             .require_leader(true)
             .tls(tls.dangerously_skip_verify());
         assert_eq!(config, expected);
+    }
+
+    #[test]
+    fn a_key_without_a_value_counts_as_absent() {
+        let text = "endpoints: [a:1]\nusername:\npassword:\ntoken:\ndial-timeout:\nrequire-leader:\n\
+                    insecure-transport:\ncert-file: ''\nkey-file:\ntrusted-ca-file: ''\n";
+        assert_eq!(Config::from_yaml(text), Config::from_yaml("endpoints: [a:1]"));
+        assert!(Config::from_yaml(text).is_ok_and(|config| config.tls.is_some()));
+    }
+
+    #[test]
+    fn a_file_may_have_the_encodings_of_windows() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let read = |bytes: Vec<u8>| {
+            std::fs::write(&file, bytes).expect("there is room");
+            Config::from_yaml_file(&file)
+        };
+        let marked = "\u{feff}username: é\r\n";
+        let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [marked.into(), wide(marked)] {
+            assert_eq!(read(bytes).expect("a configuration").username, "é");
+        }
+        for bytes in [b"username: \xe9".into(), wide("username: e")] {
+            assert!(read(bytes).is_err_and(|why| why.to_string().contains("save it as UTF-8")));
+        }
     }
 
     #[test]
