@@ -1,7 +1,7 @@
 //! Reads the credentials that operators write with an editor. Members, the gRPC proxy and `etchctl`
 //! all read their password files here, so that one file works for all of them.
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 
 /// Reads a file or a pipe as UTF-8.
 ///
@@ -22,7 +22,13 @@ pub fn is_blank(c: char) -> bool {
 /// Reads a password file. The password is the text without surrounding blanks, and may be empty.
 ///
 /// # Errors
-/// The file cannot be read, or is not UTF-8.
+/// The file cannot be read, is not UTF-8, or has a second line of text.
 pub fn read_password(path: &str) -> anyhow::Result<String> {
-    Ok(read(path)?.trim_matches(is_blank).to_owned())
+    let text = read(path)?;
+    let password = text.trim_matches(is_blank);
+    ensure!(
+        !password.contains(['\n', '\r']),
+        "{path} has several lines; a password file must contain only the password"
+    );
+    Ok(password.to_owned())
 }

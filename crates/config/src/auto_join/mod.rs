@@ -83,28 +83,13 @@ impl Config {
         Ok(Some(password))
     }
 
-    /// Warns of white space, control characters and quotes in the password file or the member list
-    /// that are probably unintended.
-    fn warn_of_odd_files(&self, list: &List, notes: &mut Vec<Note>) -> anyhow::Result<()> {
-        let mut warn = |message, key, value: &str| {
-            notes.push(Note::new(Level::Warn, message, vec![(key, json!(value))]))
-        };
-        if self.join_password()?.is_some_and(|password| password.contains(char::is_control)) {
-            warn(
-                "the password file has several lines or control characters, and all are part of the password",
-                "path",
-                &self.auto_join.password_file,
-            );
-        }
+    /// Warns of white space and quotes in the member list that are probably unintended.
+    fn warn_of_odd_names(list: &List, notes: &mut Vec<Note>) {
         let is_odd = |c| is_blank(c) || "\"'".contains(c);
         for entry in list.entries().iter().filter(|entry| entry.name.contains(is_odd)) {
-            warn(
-                "spaces and quotes in the list of members are part of the name",
-                "name",
-                &entry.name,
-            );
+            let message = "spaces and quotes in the list of members are part of the name";
+            notes.push(Note::new(Level::Warn, message, vec![("name", json!(entry.name))]));
         }
-        Ok(())
     }
 
     /// Validates the auto-join flags, and derives the member's name and URLs from the member list.
@@ -129,7 +114,7 @@ impl Config {
         self.check_credentials()?;
         self.default_to_peer_certificates();
         let list = self.member_list()?;
-        self.warn_of_odd_files(&list, notes)?;
+        Self::warn_of_odd_names(&list, notes);
         self.take_place(&list, &Host::detect(self, &list))?;
         self.initial_cluster = list.to_string();
         Ok(())

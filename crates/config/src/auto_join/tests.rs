@@ -181,6 +181,9 @@ fn the_files_are_read_at_each_call() {
         write("password", text);
         assert_eq!(config.join_password().expect("readable").as_deref(), Some("a b"));
     }
+    write("password", "secret\nuser: root\n");
+    let why = config.join_password().expect_err("a second line").to_string();
+    assert!(why.contains("several lines") && !why.contains("secret"), "{why}");
     for (text, cause) in
         [(";a=http://a:1", "comment"), ("// a=http://a:1", "comment"), ("a\0=\0", "UTF-8")]
     {
