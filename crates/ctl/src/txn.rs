@@ -52,7 +52,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         return Err(bad_args("txn command does not accept argument"));
     }
     let ctl = Ctl::new(matches)?;
-    let mut input = Input { from: BufReader::new(etch_cli::stdio::stdin()), has_ended: false };
+    let from = BufReader::new(etch_cli::stdio::stdin());
+    let mut input = Input { from, has_begun: false, has_ended: false };
     let interactive = matches.is_on("interactive");
     let prompt = |text: &str, has_ended: bool| match interactive && !has_ended {
         true => print(text.as_bytes()),
@@ -85,6 +86,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 /// The lines of a transaction.
 struct Input {
     from: BufReader<Blocking<StdinLock<'static>>>,
+    has_begun: bool,
     has_ended: bool,
 }
 
@@ -99,7 +101,10 @@ impl Input {
             let mut line = Vec::new();
             self.from.read_until(b'\n', &mut line).map_err(|e| invalid(e.to_string()))?;
             self.has_ended = !line.ends_with(b"\n");
-            match line.trim_ascii() {
+            // Editors on Windows begin a file with a byte order mark.
+            let unmarked = line.strip_prefix("\u{feff}".as_bytes()).filter(|_| !self.has_begun);
+            self.has_begun = true;
+            match unmarked.unwrap_or(&line).trim_ascii() {
                 [] => break,
                 line => items.push(read(line)?),
             }

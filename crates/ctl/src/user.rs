@@ -25,13 +25,18 @@ pub fn command() -> Command {
             .flags(vec![detail]),
         Command::new("list", "Lists all users", list),
         Command::new("passwd <user name> [options]", "Changes password of user", passwd)
-            .flags(vec![Flag::switch_with("interactive", true, interactive)]),
+            .flags(vec![Flag::switch_with("interactive", true, interactive), password_file_flag()]),
         Command::new("grant-role <user name> <role name>", "Grants a role to a user", grant),
         Command::new("revoke-role <user name> <role name>", "Revokes a role from a user", revoke),
     ];
     Command::parent("user <subcommand>", short, children)
         .long("User related commands")
         .group(groups::AUTHENTICATION)
+}
+
+fn password_file_flag() -> Flag {
+    let help = "Read the password from this file, as a member reads its password file";
+    Flag::text(PASSWORD_FILE, "", help).own()
 }
 
 fn add_flags() -> Vec<Flag> {
@@ -42,12 +47,7 @@ fn add_flags() -> Vec<Flag> {
             "Read password from stdin instead of interactive terminal",
         ),
         Flag::text("new-user-password", "", "Supply password from the command line flag"),
-        Flag::text(
-            PASSWORD_FILE,
-            "",
-            "Read the password from this file, as a member reads its password file",
-        )
-        .own(),
+        password_file_flag(),
         Flag::switch("no-password", "Create a user without password (CN based auth only)"),
         Flag::text(
             "grant-prefix",
@@ -230,7 +230,10 @@ fn list(matches: &Matches) -> Result<(), Failure> {
 
 fn passwd(matches: &Matches) -> Result<(), Failure> {
     let name = one(matches, "passwd")?;
-    let password = new_password(matches, name)?;
+    let password = match matches.is_given(PASSWORD_FILE) {
+        true => password_of_file(matches.text(PASSWORD_FILE))?,
+        false => new_password(matches, name)?,
+    };
     let ctl = Ctl::new(matches)?;
     let answer = ctl.ask(async |client| client.user_change_password(name, password).await)?;
     ctl.display.done(&answer, answer.header.as_ref(), b"Password updated\n")
