@@ -376,12 +376,11 @@ impl Supervisor {
     }
 }
 
-/// Whether a member has served clients in an earlier run, has applied all that it knows to be
-/// committed, and has no leader.
+/// Whether a member has applied its own addition and all else that it knows to be committed, and has no
+/// leader. A founder's log begins with its addition. A joining member may have only a part of the data before.
 fn has_data_but_no_leader(member: &Member) -> bool {
-    let us = member.identity.member;
-    let has_served = member.members().get(us).is_some_and(|us| !us.client_urls.is_empty());
-    has_served && member.view.leader() == 0 && member.view.applied() >= member.view.committed()
+    let is_added = member.members().get(member.identity.member).is_some();
+    is_added && member.view.leader() == 0 && member.view.applied() >= member.view.committed()
 }
 
 /// The memory that the node may divide among its queues.

@@ -225,7 +225,10 @@ fn conf_change(
     let voters = node.state().members().voters_and_learners().0;
     // A promoted learner is already running, so the cluster does not wait for it.
     let is_missing = node.state().members().get(member).is_some_and(|added| !added.has_run());
+    // The founders of a cluster are added before any member has run.
+    let has_served = node.state().members().iter().any(|other| other.has_run());
     if kind == ConfChangeType::ConfChangeAddNode
+        && has_served
         && voters.len() == 2
         && voters.contains(&member)
         && is_missing
