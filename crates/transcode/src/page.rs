@@ -54,3 +54,13 @@ pub fn wrong_method() -> Response<Bytes> {
 pub fn not_found() -> Response<Bytes> {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
+
+/// The response for an unknown path on a client port. Clients of etcd's v2 API print the text.
+pub fn not_in_api(path: &str) -> Response<Bytes> {
+    const NO_V2: &str =
+        "404 page not found: this server has no v2 API; configure the client for the v3 API";
+    match path == "/v2" || path.starts_with("/v2/") {
+        true => error(StatusCode::NOT_FOUND, NO_V2),
+        false => not_found(),
+    }
+}

@@ -12,7 +12,7 @@ use etch_os::{log_warn, profile};
 use etch_rpc::{Peer, PlainBody};
 use etch_transcode::JsonHandler;
 use etch_transcode::origin::{self, Hosts, allow_origin, host_name};
-use etch_transcode::page::{TEXT, error, not_found, packed, page, whole, wrong_method};
+use etch_transcode::page::{TEXT, error, not_in_api, packed, page, whole, wrong_method};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Uri, header};
 use prost::Message as _;
@@ -123,7 +123,7 @@ async fn respond(proxy: &Proxy, Parts { method, uri, headers, .. }: &Parts) -> R
         path if path.starts_with("/debug/pprof/") && proxy.shared.config.pprof => {
             profile(uri.clone()).await
         }
-        _ => not_found(),
+        path => not_in_api(path),
     }
 }
 

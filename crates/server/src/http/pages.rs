@@ -16,7 +16,7 @@ use etch_os::metrics::process::open_files;
 use etch_raft_node::{Progress, RaftStatus};
 use etch_transcode::PREFIX;
 use etch_transcode::origin::{self, Hosts, authority, host_name};
-use etch_transcode::page::{TEXT, error, not_found, packed, page, wrong_method};
+use etch_transcode::page::{TEXT, error, not_found, not_in_api, packed, page, wrong_method};
 use http::header::{CONTENT_LENGTH, LOCATION, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
@@ -388,7 +388,7 @@ impl<M: Member> Site<M> {
                 let query = request.uri.query().map(str::to_owned);
                 super::profile::respond(&self.memory, path.to_owned(), query).await
             }
-            _ => not_found(),
+            path => not_in_api(path),
         }
     }
 

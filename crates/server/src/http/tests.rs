@@ -310,7 +310,7 @@ async fn the_other_pages_are_etcds() {
         ("/debug/pprof", 404, "text/plain; charset=utf-8", "404 page not found\n"),
         ("/version/", 404, "text/plain; charset=utf-8", "404 page not found\n"),
         ("/", 404, "text/plain; charset=utf-8", "404 page not found\n"),
-        ("/v2/keys", 404, "text/plain; charset=utf-8", "404 page not found\n"),
+        ("/v2keys", 404, "text/plain; charset=utf-8", "404 page not found\n"),
         ("/members", 404, "text/plain; charset=utf-8", "404 page not found\n"),
         ("/debug/pprof/", 404, "text/plain; charset=utf-8", "404 page not found\n"),
         (

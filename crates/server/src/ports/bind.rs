@@ -162,6 +162,11 @@ impl Binding {
                 io::ErrorKind::AddrInUse => {
                     StartError::AddressInUse(StartFailure::new(why, Some(error.into())))
                 }
+                io::ErrorKind::AddrNotAvailable => StartError::Other(format!(
+                    "{why}; the address in --{} is not one of this machine's. Listen on 0.0.0.0 or on a \
+                     local address, and give a public address only in the advertised URLs",
+                    listen_flag(kind)
+                )),
                 _ => StartError::Other(why),
             }
         })?;
@@ -174,6 +179,17 @@ impl Binding {
         };
         log_info!(log, what, "address" => listener.address());
         Ok(listener)
+    }
+}
+
+/// Returns the name of the flag that has the URLs of such a port.
+fn listen_flag(kind: PortKind) -> &'static str {
+    match kind {
+        PortKind::Peer => "listen-peer-urls",
+        PortKind::Everything | PortKind::Grpc => "listen-client-urls",
+        PortKind::Pages => "listen-client-http-urls",
+        PortKind::Metrics => "listen-metrics-urls",
+        PortKind::Console => "listen-console-urls",
     }
 }
 

@@ -1,6 +1,7 @@
 //! Checks that the data directory is writable and has space for a new member. The check runs before
-//! the membership change, which cannot be undone.
+//! the membership change, which cannot be undone. Also finds data that belongs to another user.
 
+use std::fmt::Display;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -10,6 +11,8 @@ use anyhow::{anyhow, bail};
 use etch_config::Config;
 use etch_disk::fs::absent_as_none;
 use etch_gotext::os_error_text;
+use rustix::fs::Access;
+use rustix::io::Errno;
 
 /// The disk space of a new WAL: the first segment and the preallocated next segment.
 const LOG_BYTES: u64 = 2 * 64_000_000;
@@ -17,6 +20,50 @@ const LOG_BYTES: u64 = 2 * 64_000_000;
 /// Checks that the present data can be renamed, and that a WAL and a database of this size can be
 /// written beside it. Performs blocking I/O.
 pub(crate) fn check(config: &Config, database_bytes: u64) -> anyhow::Result<()> {
+    check_directories(config, database_bytes).map_err(|why| anyhow!(with_owner(config, &why)))
+}
+
+/// Appends the result of [`other_owner`] to an error message.
+pub(crate) fn with_owner(config: &Config, why: &dyn Display) -> String {
+    other_owner(config).map_or_else(|| why.to_string(), |owner| format!("{why}; {owner}"))
+}
+
+/// Describes a part of the member's data that belongs to another user, and that this process may not
+/// read or write. Performs blocking I/O.
+pub(crate) fn other_owner(config: &Config) -> Option<String> {
+    let data = Path::new(&config.data_dir);
+    let (wal_root, wal) = match config.wal_dir.as_str() {
+        "" => (data, data.join("member/wal")),
+        dir => (Path::new(dir), dir.into()),
+    };
+    // Lossy: the result only explains an error, and a directory that cannot be listed is found itself.
+    let segments = fs::read_dir(&wal).into_iter().flatten().flatten().map(|entry| entry.path());
+    let log = segments.chain([wal.clone()]).map(|path| (wal_root, path));
+    let database = ["member/snap/db", "member/snap"].map(|path| (data, data.join(path)));
+    let user = rustix::process::geteuid().as_raw();
+    database.into_iter().chain(log).find_map(|(root, needed)| {
+        // If the file is missing or hidden, the nearest directory above it decides.
+        let mut above =
+            needed.ancestors().map(|it| if it == Path::new("") { Path::new(".") } else { it });
+        // Lossy: the result only explains an error.
+        let (path, owner) = above.find_map(|it| Some((it, fs::metadata(it).ok()?.uid())))?;
+        let access = rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK);
+        let remedy = match path.starts_with(root) {
+            true => format!("run `chown -R {user} {}`", root.display()),
+            false => {
+                format!("create {} for that user, or choose another directory", root.display())
+            }
+        };
+        (owner != user && access == Err(Errno::ACCESS)).then(|| {
+            format!(
+                "{} belongs to user {owner}, but the server runs as user {user}: {remedy}",
+                path.display()
+            )
+        })
+    })
+}
+
+fn check_directories(config: &Config, database_bytes: u64) -> anyhow::Result<()> {
     let member = Path::new(&config.data_dir).join("member");
     if config.wal_dir.is_empty() || Path::new(&config.wal_dir).starts_with(&member) {
         return check_directory(&member, database_bytes + LOG_BYTES);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use etch_config::{Config, Mode};
 use etch_member::start::StartError;
+use etch_os::log_warn;
 use etch_os::logging::Logger;
 
 use crate::ports::{accept, bind};
@@ -14,12 +15,31 @@ use crate::process::replica_state::ReplicaState;
 use crate::process::role::Role;
 use crate::process::state::Process;
 use crate::process::tls::TlsFiles;
-use crate::process::{host, manual};
+use crate::process::{host, manual, room};
 use crate::run::{self, Deployment, OnEvent, Threads};
 
 /// Starts a server, and returns its threads and the URLs of its gRPC ports. It does not wait for a
 /// quorum, and must not be called from within a runtime.
 pub fn start(
+    config: &Config,
+    log: &Logger,
+    deployment: Deployment,
+    on_event: OnEvent,
+) -> Result<(Threads, Vec<String>), StartError> {
+    let started = start_role(config, log, deployment, on_event).map_err(|error| match error {
+        StartError::Other(why) => StartError::Other(room::with_owner(config, &why)),
+        error => error,
+    })?;
+    // Such a member waits for a usable directory instead of failing.
+    if config.mode().joins_by_itself()
+        && let Some(why) = room::other_owner(config)
+    {
+        log_warn!(log, "cannot use the data directory", "error" => why);
+    }
+    Ok(started)
+}
+
+fn start_role(
     config: &Config,
     log: &Logger,
     deployment: Deployment,
