@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use super::Credentials;
-use super::failure::{explain, is_of_one_member, is_wrong_password};
+use super::failure::{explain, is_of_one_member, is_wrong_password, slow_login};
 use crate::join::ask;
 
 /// The shortest timeout for connecting and logging in.
@@ -231,10 +231,21 @@ impl Calls {
             return Err(error.clone());
         }
         let client = self.log_in(voter, password.as_deref()).await;
-        if let Err(error) = &client
-            && is_wrong_password(error)
-        {
-            self.cache().refused = Some((password, Instant::now() + LOGIN_BACKOFF, error.clone()));
+        let mut cache = self.cache();
+        match &client {
+            Ok(_) => cache.refused = None,
+            Err(error) if is_wrong_password(error) => {
+                cache.refused = Some((password, Instant::now() + LOGIN_BACKOFF, error.clone()));
+            }
+            // A voter delays the logins from an address that has sent wrong passwords, so a timeout does
+            // not show a lost quorum.
+            Err(Error::Deadline { sent: true }) if password.is_some() => {
+                return Err(match &cache.refused {
+                    Some((refused, _, error)) if *refused == password => error.clone(),
+                    _ => slow_login(&self.config.auto_join),
+                });
+            }
+            Err(_) => {}
         }
         client
     }

@@ -51,6 +51,15 @@ pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError 
     }
 }
 
+/// Returns the error for a login that has timed out.
+pub(super) fn slow_login(flags: &AutoJoin) -> Error {
+    Error::Invalid(format!(
+        "the login of root does not finish in time: the cluster is slow or has no leader, or it delays logins \
+         because the password in --auto-join-password-file {} is wrong",
+        flags.password_file
+    ))
+}
+
 /// Whether the password was refused. This also covers a root user that has no password, for which
 /// etcd's client has no error.
 pub(super) fn is_wrong_password(error: &Error) -> bool {
