@@ -6,7 +6,7 @@ use etch_cli::Failure;
 use etch_cli::columns::{left_aligned, shorten, visible};
 use etch_cli::table::table;
 use etch_cluster::Judgment;
-use etch_cluster::health::{Line, Replica};
+use etch_cluster::health::{Finding, Line, Replica};
 use etch_gotext as go;
 use serde::Serialize;
 
@@ -103,11 +103,28 @@ impl Report {
         if rows.is_empty() { String::new() } else { format!("\n{}", table(rows)) }
     }
 
+    /// Returns the members of a working cluster that wait for the reason which `finding` reports.
+    fn sharing_reason(&self, finding: &Finding) -> Vec<&str> {
+        let is_reason = |line: &Line| line.reason.as_ref() == Some(&finding.text);
+        if self.leader.is_none() || finding.member.is_none() || !self.members.iter().any(is_reason)
+        {
+            return Vec::new();
+        }
+        let alike = self.judgment.findings.iter().filter(|other| other.text == finding.text);
+        alike.filter_map(|other| other.member.as_deref()).collect()
+    }
+
     fn remarks(&self) -> String {
         let findings = &self.judgment.findings;
         let mut text = String::new();
         for finding in findings {
-            text += &wrap(&visible(finding.to_string().as_bytes()));
+            let alike = self.sharing_reason(finding);
+            let line = match &alike[..] {
+                [first, _, ..] if finding.member.as_deref() != Some(*first) => continue,
+                [_, _, ..] => format!("{}: {}", alike.join(", "), finding.text),
+                _ => finding.to_string(),
+            };
+            text += &wrap(&visible(line.as_bytes()));
             if !finding.advice.is_empty() {
                 text += &wrap(&format!("  {}", finding.advice));
             }
@@ -165,6 +182,33 @@ impl Display {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reason_of_several_members_is_printed_once() {
+        let reasons = [("a", "a is not listed"), ("b", "no room"), ("c", "a is not listed")];
+        let line = |(name, reason): (&str, &str)| Line {
+            name: name.into(),
+            reason: Some(reason.into()),
+            ..Line::default()
+        };
+        let finding = |(name, reason): (&str, &str)| Finding {
+            level: etch_cluster::health::Level::Problem,
+            is_emergency: false,
+            member: Some(name.into()),
+            text: reason.into(),
+            advice: "",
+        };
+        let report = Report {
+            cluster: None,
+            leader: Some("a".into()),
+            healthy: false,
+            members: reasons.map(line).into(),
+            replicas: Vec::new(),
+            notes: Vec::new(),
+            judgment: Judgment { findings: reasons.map(finding).into() },
+        };
+        assert_eq!(report.remarks(), "\na, c: a is not listed\nb: no room\n");
+    }
 
     #[test]
     fn long_names_and_reasons_fit_100_columns() {
