@@ -28,7 +28,12 @@ pub fn failed(error: Error) -> Failure {
 
 /// Like [`failed`], but logs nothing.
 pub fn of_call(error: &Error) -> Failure {
-    Failure::new(exit::ERROR, text(error)).because(cause(error))
+    let mut cause = cause(error);
+    // This advice is not part of `cause`, which `cluster status` prints too.
+    if error.unreachable().is_some_and(|(_, faults)| faults.contains(&DialFault::NotServing)) {
+        cause += "; `etchctl cluster status` shows all members";
+    }
+    Failure::new(exit::ERROR, text(error)).because(cause)
 }
 
 /// Like [`failed`], but with the exit status for a bad connection, which etcdctl uses for some
@@ -59,8 +64,8 @@ pub fn failed_to(what: &str, error: Error) -> Failure {
     Failure { text: format!("failed to {what} ({})", failure.text), ..failure }
 }
 
-const NOT_SERVING: &str = "`etchctl cluster status` says which; a new cluster with --auto-join needs \
-    `etchctl cluster init`; a read replica gives its reason in /readyz";
+const NOT_SERVING: &str = "its page /readyz says which; if the members were replaced, give the new endpoints; \
+    a new cluster with --auto-join needs `etchctl cluster init`";
 
 /// Returns an explanation to add to the error's [`text`], or an empty string if there is none.
 fn cause(error: &Error) -> String {
@@ -180,6 +185,14 @@ mod tests {
         let want = format!("A:1: connection refused; {tls}; give the server's CA with --cacert");
         assert_eq!(of_call(&error), Failure::new(1, "context deadline exceeded").because(want));
         assert_eq!(of_call(&EtcdError::Compacted.into()).cause, "");
+    }
+
+    #[test]
+    fn cluster_status_does_not_advise_itself() {
+        let error = Error::Unreachable { why: "why".into(), faults: vec![DialFault::NotServing] };
+        assert!(of_call(&error).cause.contains("cluster status"));
+        let listed = at("a:1", &error);
+        assert!(listed.contains("new endpoints") && !listed.contains("cluster status"), "{listed}");
     }
 
     #[test]

@@ -87,8 +87,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     {
         eprintln!(
             "Warning: the cluster's revision before the import, {target}, is below the export's revision, {exported}. An import \
-             cannot raise the revision. Restart the clients that cache or watch these keys, such as Kubernetes API \
-             servers, or they miss changes without an error."
+             cannot raise the revision. If clients that cache or watch these keys, such as Kubernetes API servers, \
+             move here from the exported cluster, restart them, or they miss changes without an error. This cluster's own \
+             clients need no restart."
         );
     }
     result?;

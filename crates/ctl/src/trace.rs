@@ -24,12 +24,12 @@ const LINES_MAX: usize = 4096;
 /// Starts printing all events of the client library.
 pub fn everything() {
     // If a subscriber is already set, keep it.
-    let _ = tracing::subscriber::set_global_default(Notes { of: None, lost: Mutex::default() });
+    let _ = tracing::subscriber::set_global_default(Notes::default());
 }
 
 /// Starts printing a line, prefixed with `command`, whenever a connection is lost or restored.
 pub fn connections(command: &'static str) {
-    let notes = Notes { of: Some(command), lost: Mutex::default() };
+    let notes = Notes { of: Some(command), ..Notes::default() };
     let _ = tracing::subscriber::set_global_default(notes);
 }
 
@@ -60,11 +60,14 @@ fn write_line(line: String) {
     }
 }
 
+#[derive(Default)]
 struct Notes {
     /// The command name with which connection events are printed. `None` prints all events instead.
     of: Option<&'static str>,
     /// The endpoints that are not connected.
     lost: Mutex<HashSet<String>>,
+    /// The endpoints whose member has refused the last stream, because it does not serve clients.
+    refusing: Mutex<HashSet<String>>,
 }
 
 impl Notes {
@@ -73,9 +76,27 @@ impl Notes {
     fn connection(&self, command: &str, note: &Note) -> Option<String> {
         let endpoint = note.endpoint.clone();
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
-        if note.message == "connected" {
-            let was_lost = lost.remove(&endpoint);
-            return was_lost.then(|| format!("{command}: connected to {endpoint}"));
+        let mut refusing = self.refusing.lock().unwrap_or_else(PoisonError::into_inner);
+        match note.message.as_str() {
+            "not serving" => {
+                let line =
+                    format!("{command}: {endpoint} does not serve ({}), trying again", note.why);
+                return refusing.insert(endpoint).then_some(line);
+            }
+            "serving" => {
+                lost.remove(&endpoint);
+                return refusing
+                    .remove(&endpoint)
+                    .then(|| format!("{command}: connected to {endpoint}"));
+            }
+            // A member that does not serve accepts and closes one connection after another.
+            _ if refusing.contains(&endpoint) => return None,
+            "connected" => {
+                return lost
+                    .remove(&endpoint)
+                    .then(|| format!("{command}: connected to {endpoint}"));
+            }
+            _ => {}
         }
         let is_news = lost.insert(endpoint.clone());
         let why = &note.why;
@@ -157,7 +178,7 @@ mod tests {
 
     #[test]
     fn each_loss_is_told_once_and_so_is_its_end() {
-        let notes = Notes { of: Some("watch"), lost: Mutex::default() };
+        let notes = Notes { of: Some("watch"), ..Notes::default() };
         let note = |message: &str| {
             let message = message.to_owned();
             let why = "refused".to_owned();
@@ -170,5 +191,13 @@ mod tests {
         assert_eq!(note("not connected"), None);
         assert_eq!(note("connected").as_deref(), Some("watch: connected to a:1"));
         assert_eq!(note("connected"), None);
+
+        assert_eq!(note("serving"), None);
+        let refusal = "watch: a:1 does not serve (refused), trying again";
+        assert_eq!(note("not serving").as_deref(), Some(refusal));
+        for message in ["not connected", "connected", "not serving"] {
+            assert_eq!(note(message), None);
+        }
+        assert_eq!(note("serving").as_deref(), Some("watch: connected to a:1"));
     }
 }

@@ -236,10 +236,19 @@ impl Core {
         let span = tracing::debug_span!("etch_client.open", method, endpoint);
         let answered = grpc.streaming(request, path, codec).instrument(span).await;
         metrics::counter!("etch_client_streams_opened_total", "method" => method).increment(1);
-        answered.map(tonic::Response::into_inner).map_err(|status| match broken(&status) {
-            Error::NoEndpoint(_) => self.not_serving(),
-            error => error,
-        })
+        // `etchctl` prints these events together with those of the connections.
+        const TARGET: &str = "etch_client::net::endpoint";
+        match answered.map_err(|status| broken(&status)) {
+            Ok(response) => {
+                tracing::trace!(target: TARGET, endpoint, "serving");
+                Ok(response.into_inner())
+            }
+            Err(Error::NoEndpoint(_)) => {
+                tracing::debug!(target: TARGET, endpoint, why = NOT_SERVING, "not serving");
+                Err(self.not_serving())
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn not_serving(&self) -> Error {
