@@ -52,7 +52,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let tool = Tool::open(matches)?;
     let archive = &tool.archive;
     let failed = |error| tool.failed(error);
-    let from = tool.locate(&matches.args[0])?;
+    let from = tool.locate_start(&matches.args[0])?;
     let to = tool.locate(&matches.args[1])?;
     let selection = Selection::new(matches);
     let with_values = matches.is_on("values");

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use etch_archive::{Archive, Error, Moment, Step, Target, Watcher, Workspace};
+use etch_archive::{Archive, Error, Moment, Step, Target, Watcher, Workspace, format_time};
 use etch_archive_store::{Access, Cancel, Flags};
 use etch_cli::progress::Progress;
 use etch_cli::{Failure, Matches};
@@ -85,11 +85,34 @@ impl<'m> Tool<'m> {
 
     /// Parses `moment` and locates it in the archive, honoring `--timeline`.
     pub fn locate(&self, moment: &str) -> Result<Target, Failure> {
-        let moment =
-            Moment::parse(moment.trim(), self.now_ms).map_err(|why| fail(why.to_string()))?;
-        let timeline =
-            u32::try_from(self.matches.unsigned("timeline")).ok().filter(|number| *number > 0);
-        self.archive.locate(moment, timeline).map_err(|error| self.failed(error))
+        self.archive
+            .locate(self.parse(moment)?, self.timeline())
+            .map_err(|error| self.failed(error))
+    }
+
+    /// Like [`Tool::locate`], but a time before the archive's beginning gives that beginning, with a warning.
+    pub fn locate_start(&self, moment: &str) -> Result<Target, Failure> {
+        let failed = |error| self.failed(error);
+        let mut moment = self.parse(moment)?;
+        if let Moment::Time(time_ms) = moment
+            && let Some(first) =
+                self.archive.beginning_after(time_ms, self.timeline()).map_err(failed)?
+        {
+            warn(&format!(
+                "the archive begins at {}, so earlier changes are not shown",
+                format_time(first)
+            ));
+            moment = Moment::Time(first);
+        }
+        self.archive.locate(moment, self.timeline()).map_err(failed)
+    }
+
+    fn parse(&self, moment: &str) -> Result<Moment, Failure> {
+        Moment::parse(moment.trim(), self.now_ms).map_err(|why| fail(why.to_string()))
+    }
+
+    fn timeline(&self) -> Option<u32> {
+        u32::try_from(self.matches.unsigned("timeline")).ok().filter(|number| *number > 0)
     }
 
     /// Creates a temporary directory in `--work-dir` for the rebuilt database. Dropping the

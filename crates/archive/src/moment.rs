@@ -251,6 +251,22 @@ impl Archive {
         Ok((timelines.lineage(head).filter_map(range_of).collect(), highest, origin))
     }
 
+    /// Returns the first time that timeline `number` or its ancestors can restore, if `time_ms` is before it.
+    pub fn beginning_after(&self, time_ms: u64, number: Option<u32>) -> Result<Option<u64>, Error> {
+        let timelines = self.timelines()?;
+        let ranges = self.ranges(&timelines)?;
+        let (lineage, ..) = Self::lineage(&timelines, ranges, Moment::Time(time_ms), number)?;
+        let mut first = None;
+        for range in &lineage {
+            let Some(base) = self.oldest_base(range)? else { continue };
+            if base.time_ms <= time_ms {
+                return Ok(None);
+            }
+            first = Some(base.time_ms);
+        }
+        Ok(first)
+    }
+
     /// Locates a moment in timeline `number` or in one of its ancestors. If `number` is `None`,
     /// exactly one timeline must be without a successor, and that timeline is used.
     pub fn locate(&self, moment: Moment, number: Option<u32>) -> Result<Target, Error> {
