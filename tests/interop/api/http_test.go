@@ -56,7 +56,7 @@ var paths = []string{
 	"/livez/serializable_read?verbose", "/livez/linearizable_read", "/livez/nothing", "/readyz", "/readyz?verbose", "/readyz?verbose&exclude=data_corruption",
 	"/readyz?exclude=data_corruption&exclude=linearizable_read&verbose", "/readyz?exclude=nonsense&verbose", "/readyz/data_corruption", "/readyz/serializable_read",
 	"/readyz/linearizable_read", "/readyz/linearizable_read?verbose", "/readyz/non_learner", "/readyz/nothing", "/version", "/version/", "/version?x=y",
-	"/", "/nothing", "/v2/keys", "/v2/keys/foo", "/debug/pprof", "/debug/pprof/", "/members", "/raft",
+	"/", "/nothing", "/v2keys", "/debug/pprof", "/debug/pprof/", "/members", "/raft",
 	"/%76ersion", "/livez/serializable%5Fread", "/livez%2Fserializable_read", "/vers+ion", "/%2e/version", "/debug%2Fvars",
 }
 

@@ -306,6 +306,8 @@ func archivePutBack(t *testing.T, a harness.Archive) {
 		fmt.Sprintf("- /r/pods/shop/2-99  deleted at revision %d, 20", deleted), "    old: old\n    new: new\n",
 		"1 created, 1 changed, 303 deleted")
 
+	a.Prints(t, "diff -1d latest --prefix /r/maps/shop/extra", "earlier changes are not shown", "1 created, 0 changed, 0 deleted")
+
 	a.Refuses(t, "put-back latest --prefix= --endpoints "+s.Endpoint(), "--prefix must not be empty")
 	a.Prints(t, fmt.Sprintf("diff rev:%d latest --prefix /r/,a", before), "0 created, 0 changed, 0 deleted")
 

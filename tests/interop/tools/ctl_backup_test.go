@@ -34,6 +34,7 @@ func TestBackupWithTLSAndAuthentication(t *testing.T) {
 	secure := fmt.Sprintf(" --cacert=%s --cert=%s --key=%s", ca.File, id.Cert, id.Key)
 	o.Soon("get a"+briefly, lastLine("Cause: .*unknown authority.*--cacert", 1))
 	o.Soon("get a --cacert="+ca.File+briefly, lastLine("Cause: .*--cert and --key", 1))
+	o.Soon("snapshot save "+dir+"/a.db --dial-timeout=500ms --command-timeout=2s", lastLine("Cause: .*unknown authority.*--cacert", 5))
 	o.Once("endpoint health --wait --wait-timeout=1h --command-timeout=2s", `(?m)^Error: unhealthy cluster\nCause: .*--cacert\n`)
 	for _, line := range []string{"put a 1", "user add root:r", "user grant-role root root", "auth enable"} {
 		o.Once(line+secure, harness.Succeeds)
@@ -96,7 +97,8 @@ func TestBackupGoesOnToAnotherMember(t *testing.T) {
 	if out := l.End(); !strings.Contains(out, "interrupted") || len(harness.FilesIn(t, dir)) > 0 {
 		t.Fatalf("%v\n%s", harness.FilesIn(t, dir), out)
 	}
-	harness.NewOperator(t, closed, damages, s.OwnEndpoint()).Once("backup "+dir, `^Saved \S+/etch-\d{8}-\d{6}\.db \(\d+ kB\) from `+s.OwnEndpoint()+`\n--\n`)
+	// The command waits for the closed endpoint until --command-timeout.
+	harness.NewOperator(t, closed, damages, s.OwnEndpoint()).Soon("backup --command-timeout=1s "+dir, `^Saved \S+/etch-\d{8}-\d{6}\.db \(\d+ kB\) from `+s.OwnEndpoint()+`\n--\n`)
 }
 
 func TestBackupRefusesADamagedDatabase(t *testing.T) {
@@ -111,4 +113,68 @@ func TestBackupRefusesADamagedDatabase(t *testing.T) {
 	if files := harness.FilesIn(t, dir); len(files) > 0 {
 		t.Error(files)
 	}
+}
+
+// Without --command-timeout, only the connection has a time limit.
+func TestSaveFailsWithoutAConnection(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	save := harness.StartLive(t, harness.NewServer(t, "etch"), harness.LinkTo(t, "etchctl"), nil, "snapshot", "save", dir+"/a.db")
+	harness.HasParts(t, "snapshot save", save.End(), "Cause: ", "connection refused", "exit status 5")
+	if files := harness.FilesIn(t, dir); len(files) > 0 {
+		t.Error(files)
+	}
+}
+
+func TestBackupKeepsWhatItCannotReplace(t *testing.T) {
+	t.Parallel()
+	s := harness.RunCluster(t, []string{"etch"}, "--unsafe-no-fsync").Members[0]
+	other := harness.RunCluster(t, []string{"etch"}, "--unsafe-no-fsync").Members[0]
+	o := harness.NewOperator(t, s.OwnEndpoint())
+	put := func(pairs ...string) {
+		for _, pair := range pairs {
+			o.Once("put "+pair, harness.Succeeds)
+		}
+	}
+	// setsAside checks that the first backup after the event moves both older backups, and that later runs leave them alone.
+	setsAside := func(why, oldKey string, event func()) {
+		t.Helper()
+		dir := t.TempDir()
+		metrics := filepath.Join(t.TempDir(), "backup.prom")
+		backup := "backup --keep=2 " + dir
+		o.Once(backup, harness.Succeeds)
+		o.Once(backup, harness.Succeeds)
+		event()
+		o.Once(backup+" --quiet --metrics-file="+metrics, lastLine("Error: .* was saved, but does not continue 2 older .*"+why+"\nCause: .*", 1))
+		if _, err := os.Stat(metrics); err == nil {
+			t.Error("the failure has recorded a success")
+		}
+		harness.Only(t, dir+"/etch-*.db")
+		o.Once(backup, harness.Succeeds)
+		o.Once(backup, harness.Succeeds)
+		kept := harness.FilesIn(t, harness.Only(t, dir+"/before-*"))
+		if len(kept) != 2 || harness.KeysInSnapshot(t, kept[0])[oldKey] == "" || len(harness.FilesIn(t, dir)) != 3 {
+			t.Errorf("%s: %v, and %v", why, kept, harness.FilesIn(t, dir))
+		}
+	}
+	put("a 1", "a 2")
+	setsAside("has revision 3, and the new snapshot only 1", "a", func() { emptyServer(t, s) })
+	put("b 1")
+	setsAside("has writes that the new snapshot lacks", "b", func() {
+		emptyServer(t, s)
+		put("c 1", "c 2")
+	})
+
+	// Compactions and deletions are no loss of data.
+	dir := t.TempDir()
+	for _, line := range []string{"put d 1", "del d", "compaction --physical 5", "put c 3", "compaction --physical 6"} {
+		o.Once(line, harness.Succeeds)
+		o.Once("backup "+dir, harness.Succeeds)
+	}
+	dir = t.TempDir()
+	harness.NewOperator(t, s.OwnEndpoint(), other.OwnEndpoint()).Once("backup "+dir, lastLine("Error: no backup was saved: .* are not one cluster.*\nCause: .*", 1))
+	if files := harness.FilesIn(t, dir); len(files) > 0 {
+		t.Error(files)
+	}
+	setsAside("is of another cluster", "c", func() { o.Endpoints = other.OwnEndpoint() })
 }

@@ -67,7 +67,22 @@ func TestCtlRefusesIgnoredInput(t *testing.T) {
 	// The third block ends exactly with the first 8 KiB, which are read at once.
 	surplus("txn", "\nput a "+strings.Repeat("0", 8182)+"\n\n\nput b 1\n", 3, "text follows the third block")
 
+	accepted("txn", "\uFEFF\r\nput a 1\r\n\r\n\r\n")
+	accepted("txn", "\uFEFFmod(\"a\") > \"0\"\r\n\r\nput b 1\r\n")
+
+	// Only a flag selects keys that the command does not name.
+	refused("txn", "\ndel a c\n", 128, "add --range")
+	refused("txn", "\ndel \"\" --prefix\n", 128, "--from-key ''")
+	accepted("del x y --range", "")
+	surplus("del a b", "", 128, "add --range")
+	surplus("del --prefix ''", "", 128, "--from-key ''")
+	accepted("put a 1", "")
+	etchctl.Once("del --from-key ''", "^1\n--\n"+harness.Succeeds)
+
 	accepted("role add r", "")
+	accepted("role grant-permission r read --from-key ''", "")
+	accepted("role revoke-permission r --prefix ''", "")
+	surplus("role grant-permission r read --prefix ''", "", 128, "--from-key ''")
 	accepted("role grant-permission r read a c", "")
 	surplus("role revoke-permission r a c d", "", 128, "got 3 keys")
 	surplus("role grant-permission r read a c d", "", 128, "got 3 keys")
@@ -77,6 +92,14 @@ func TestCtlRefusesIgnoredInput(t *testing.T) {
 	surplus("user passwd ann --interactive=false", "my pass phrase\n", 3, "must be one word")
 	surplus("user add bob --interactive=false", "caf\xe9\n", 3, "cannot read the password")
 	surplus("user add eve --no-password --new-user-password word", "", 128, "excludes --new-user-password")
+	noted := " --new-user-password-file " + harness.FileWith(t, "word\nuser: root\n")
+	refused("user add root"+noted, "", 128, "has several lines")
+	refused("user passwd ann"+noted, "", 128, "has several lines")
+	accepted("user passwd ann --new-user-password-file "+harness.FileWith(t, "a new phrase\n"), "")
+	for _, line := range []string{"user add root:r", "user grant-role root root", "auth enable"} {
+		etchctl.Once(line, harness.Succeeds)
+	}
+	etchctl.Once("user get ann --user ann --password a~new~phrase", harness.Succeeds)
 }
 
 // etchctl looks for text after the third block of a transaction, but does not wait for such text.

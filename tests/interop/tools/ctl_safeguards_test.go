@@ -4,7 +4,10 @@ package tools
 
 import (
 	"fmt"
+	"os"
+	"regexp"
 	"strings"
+	"syscall"
 	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -64,10 +67,76 @@ func TestImportNamesALowerRevision(t *testing.T) {
 	for command, flags := range map[string]string{"export k/": "--dry-run", "get k/ --prefix -w json": ""} {
 		o := harness.NewOperator(t, target.Endpoint())
 		o.Stdin = harness.RunWithInput(t, source, "ctl "+command, "", 0, "")
-		o.Once("import - "+flags, "--\nWarning: .* is below the export's revision, 5.* Restart the clients that cache.*\n"+harness.Succeeds)
+		o.Once("import - "+flags, "--\nWarning: .* is below the export's revision, 5.* move here from the exported cluster, restart them.*\n"+harness.Succeeds)
 		o.Endpoints = source.Endpoint()
 		if out := o.Once("import - "+flags, harness.Succeeds); strings.Contains(out, "revision") {
 			t.Errorf("an import at the same revision:\n%s", out)
 		}
+	}
+}
+
+// emptyServer restarts a server without its data. The server keeps its IDs.
+func emptyServer(t *testing.T, s *harness.Server) {
+	t.Helper()
+	s.Stop(t, syscall.SIGKILL)
+	harness.Fine(t, os.RemoveAll(s.Dir))
+	s.Start(t)
+}
+
+func TestWatchFailsAtAnEmptiedServer(t *testing.T) {
+	t.Parallel()
+	s := harness.RunCluster(t, []string{"etch"}, "--unsafe-no-fsync").Members[0]
+	harness.PutAll(t, harness.NewClient(t, s), "a=1", "a=2")
+	watch := harness.StartLive(t, s, harness.LinkTo(t, "etchctl"), nil, "watch", "a", "--rev=3")
+	watch.Await(3)
+	emptyServer(t, s)
+	harness.HasParts(t, "watch", watch.End(), "revision has fallen from 3 to 1", "exit status 5")
+}
+
+func TestWatchSaysThatItsMemberDoesNotServe(t *testing.T) {
+	t.Parallel()
+	c := harness.NewAutoCluster(t, 1)
+	c.Launch(t, 0)
+	watch := &harness.Server{Program: harness.LinkTo(t, "etchctl"), Own: []string{"--endpoints=" + c.Members[0].OwnEndpoint(), "watch", "a"}}
+	watch.Launch(t)
+	watch.Says(t, "does not serve", "was removed")
+}
+
+func TestMirrorAndExtraKeys(t *testing.T) {
+	t.Parallel()
+	from, to := harness.StartServer(t, "etch", "--unsafe-no-fsync"), harness.StartServer(t, "etch", "--unsafe-no-fsync")
+	source, copied := harness.NewClient(t, from), harness.NewClient(t, to)
+	harness.PutAll(t, source, "p/b=new", "p/d=new", "p/e=new")
+	harness.PutAll(t, copied, "other=", "q/a=", "q/b=", "q/c=", "q/e=", "q/f=")
+	has := func(want string) func() error {
+		return func() error {
+			var found []string
+			for _, kv := range harness.OK[*clientv3.GetResponse](t)(copied.Get(harness.Timeout(), "", clientv3.WithPrefix())).Kvs {
+				found = append(found, strings.TrimSuffix(string(kv.Key)+"="+string(kv.Value), "="))
+			}
+			if got := strings.Join(found, " "); got != want {
+				return fmt.Errorf("the destination has %s, not %s", got, want)
+			}
+			return nil
+		}
+	}
+	o, mirror := harness.NewOperator(t, from.Endpoint()), "make-mirror --prefix=p/ --dest-prefix=q/ "+to.Endpoint()
+	o.Once(mirror, lastLine(`Error: .* such as "q/a"; nothing was copied\nCause: .*--delete-extra.*--keep-extra.*`, 1))
+	for flag, why := range map[string]string{"--keep-extra": "excludes", "--rev=2": "excludes", "--prefix=": "is empty", "--dest-prefix=": "is empty"} {
+		o.Once(mirror+" --delete-extra "+flag, lastLine("Error: .*"+regexp.QuoteMeta(why)+".*", 128))
+	}
+	harness.Fine(t, has("other q/a q/b q/c q/e q/f")())
+
+	for _, run := range []struct{ tool, flags, put, want string }{
+		{"etcdctl", "", "p/b=1", "other q/a q/b=1 q/c q/d=new q/e=new q/f"},
+		{"etchctl", "--keep-extra", "p/b=2", "other q/a q/b=2 q/c q/d=new q/e=new q/f"},
+		{"etchctl", "--delete-extra --max-txn-ops=2", "p/b=3", "other q/b=3 q/d=new q/e=new"},
+		{"etchctl", "", "p/c=4", "other q/b=3 q/c=4 q/d=new q/e=new"},
+	} {
+		harness.PutAll(t, source, run.put)
+		l := harness.StartLive(t, from, harness.LinkTo(t, run.tool), nil, strings.Fields(mirror+" "+run.flags)...)
+		harness.Until(t, run.tool+" "+run.flags, has(run.want))
+		harness.Fine(t, l.Cmd.Process.Kill())
+		l.End()
 	}
 }
