@@ -16,7 +16,7 @@ go_flags=(-short -json -vet=off -seeds 2 -kills 60)
 # The tests of tests/interop that need the packaged image, and all tests that the step `interop` leaves to other steps.
 image_tests=(TestImage TestChart TestChartChanges TestCompose)
 separate_tests=("${image_tests[@]}" TestScenarios TestEetcd TestOldReleases TestEtcdTarball TestBoot TestEndurance TestSyscallSweep
-  TestPacketNetwork TestLeasePromise TestRoundTrips)
+  TestPacketNetwork TestLeasePromise TestRoundTrips TestDrillSequences)
 
 # Downloads are made here, since a download at a low priority can run into its timeout.
 setup() {

@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [comparisons, arrangements, clients, faults, network, packages, kubelet, embedding, endurance, upstream-api, upstream-storage]
+        part: [comparisons, arrangements, drill, clients, faults, network, packages, kubelet, embedding, endurance, upstream-api, upstream-storage]
     runs-on: ubuntu-24.04
     # Leaves room for a run without a cache.
     timeout-minutes: 90

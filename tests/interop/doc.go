@@ -1,8 +1,8 @@
 // Package interop holds the judges of etch: the official etcd programs and
 // client libraries, run against it and beside it.
 //
-// The tests are in one package for each subject: api, cluster, storage, tools,
-// packaging and load. What several of them use is in the package harness.
+// The tests are in one package for each subject: api, cluster, storage, drill,
+// tools, packaging and load. What several of them use is in the package harness.
 //
 // Every test starts real processes. `cargo xtask interop` builds etch and runs
 // the tests. ETCD_BIN, ETCDCTL_BIN, ETCDUTL_BIN and BBOLT_BIN name official
