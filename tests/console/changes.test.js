@@ -52,22 +52,93 @@ test('Put back and Delete refuse a change that was made while their dialog was o
   root('put price 2');
   const { page, done } = await open('#/key/price');
   await button(page, 'View').last().click();
-  for (const action of ['Put back', 'Delete']) {
+  for (const [action, result] of Object.entries({ 'Put back': '1', Delete: '' })) {
     const theirs = `before-${action[0]}`;
     await button(page, action).click();
     await page.getByRole('dialog').waitFor();
     root(`put price ${theirs}`);
-    await page.locator('pre').getByText(theirs).waitFor();
-    const sent = page.waitForResponse('**/v3/kv/txn');
+    await page.locator('main pre').getByText(theirs).waitFor();
     await answer(page, action);
-    await sent;
-    assert.equal(stored('price'), theirs);
     await page.getByText('It was changed meanwhile').waitFor();
+    await page.getByRole('insertion').getByText(theirs).waitFor();
+    assert.equal(stored('price'), theirs);
+    await answer(page, `${action} anyway`);
+    await focused(page, 'price');
+    assert.equal(stored('price'), result);
+    await page.locator('main pre').getByText(theirs).waitFor({ state: 'detached' });
   }
-  await button(page, 'Put back').click();
-  await answer(page, 'Put back');
-  await focused(page, 'price');
-  assert.equal(stored('price'), '1');
+  await done();
+});
+
+test('Put back refuses a change that was made after the old version was opened', async () => {
+  root('put rate first');
+  root('put rate second');
+  const { page, done } = await open('#/key/rate');
+  const dialog = page.getByRole('dialog');
+  const history = page.getByRole('table', { name: 'History' });
+  /** @param {string} command @param {string} row that the command adds to the history @param {string} what */
+  const isRefusedAfter = async (command, row, what) => {
+    await button(page, 'View').last().click();
+    await page.getByText('This is not the current version.').waitFor();
+    root(command);
+    await history.getByText(row).waitFor();
+    const expected = stored('rate');
+    await button(page, 'Put back').click();
+    await dialog.getByText('it stays until it is deleted').waitFor();
+    await answer(page, 'Put back');
+    await dialog.getByText(`It was ${what} meanwhile`).waitFor();
+    assert.equal(stored('rate'), expected);
+  };
+  await isRefusedAfter('put rate third', 'third', 'changed');
+  await dialog.getByRole('insertion').getByText('third').waitFor();
+  await look(page, 'put-back-conflict');
+  await answer(page, 'Close');
+
+  // The editor hides the newer value, so a version that is opened afterwards does not write over that value either.
+  await button(page, 'Edit').click();
+  root('put rate fourth');
+  await history.getByText('fourth').waitFor();
+  await isRefusedAfter('put other x', 'fourth', 'changed');
+  await answer(page, 'Close');
+  await button(page, 'Cancel').click();
+
+  await isRefusedAfter('del rate', 'deleted', 'deleted');
+  await answer(page, 'Put back anyway');
+  await focused(page, 'rate');
+  assert.equal(stored('rate'), 'first');
+  await done();
+});
+
+test('Revoke refuses a waiter that has become the holder while the dialog was open', async () => {
+  const [holder, waiter] = [grant(), grant()];
+  for (const lease of [holder, waiter]) {
+    root(`put migrate/${lease.replace(/^0+/, '')} x --lease=${lease}`);
+  }
+  const { page, done } = await open(`#/leases/${waiter}`);
+  const dialog = page.getByRole('dialog');
+  await button(page, 'Revoke').click();
+  await dialog.getByText('(waits)').waitFor();
+  root(`lease revoke ${holder}`);
+  await answer(page, 'Revoke');
+  await dialog.getByText('(holds the lock or leads)').waitFor();
+  assert.notEqual(root('get migrate/ --prefix'), '');
+  await look(page, 'revoke-conflict');
+  await answer(page, 'Revoke anyway');
+  await page.getByText('This lease has ended.').waitFor();
+  await done();
+});
+
+test('Save is not offered again after the lease of the key has ended', async () => {
+  const lease = grant();
+  root(`put brief old --lease=${lease}`);
+  const { page, done } = await open('#/key/brief');
+  await button(page, 'Edit').click();
+  await page.locator('textarea').fill('mine');
+  root(`lease revoke ${lease}`);
+  await button(page, 'Save').click();
+  await page.getByText('its lease has ended').waitFor();
+  assert.equal(await button(page, 'Save').count(), 0);
+  assert.equal(await page.locator('textarea').inputValue(), 'mine');
   await done();
 });
 
@@ -81,10 +152,8 @@ test('Revoke refuses a lease that has got a key while the dialog was open', asyn
   await page.getByText('got new keys meanwhile').waitFor();
   assert.equal(stored('late'), 'x');
 
-  await page.getByRole('link', { name: 'late' }).waitFor();
-  await button(page, 'Revoke').click();
-  await page.getByRole('dialog').getByText('late').waitFor();
-  await answer(page, 'Revoke');
+  await page.getByRole('dialog').getByText('1 key will be deleted with it').waitFor();
+  await answer(page, 'Revoke anyway');
   await page.getByText('This lease has ended.').waitFor();
   assert.equal(stored('late'), '');
   await done();
@@ -147,7 +216,7 @@ test('a save without an answer says that it may have been made, and can be repea
   await button(page, 'Edit').click();
   await page.locator('textarea').fill('mine');
   const timeOut = async (/** @type {import('playwright-core').Route} */ route) => {
-    await page.getByText('Saving…').waitFor();
+    await page.getByText('Waiting for the cluster…').waitFor();
     await route.fetch();
     await route.fulfill({ status: 504, json: { code: 4, message: 'context deadline exceeded' } });
   };
@@ -160,6 +229,23 @@ test('a save without an answer says that it may have been made, and can be repea
   await done();
 });
 
+test('a user is not offered what its roles forbid', async () => {
+  const lease = grant();
+  root('role grant-permission shop read news/ --prefix');
+  root(`put news/today x --lease=${lease}`);
+  const { page, done } = await open(`#/leases/${lease}`, 'ann');
+  await page.getByRole('link', { name: 'news/today' }).waitFor();
+  assert.equal(await button(page, 'Revoke').count(), 0);
+  await page.goto(`${server.console}/#/keys/news/`);
+  await button(page, 'Watch').waitFor();
+  await page.goto(`${server.console}/#/keys/?contains=today`);
+  await page.getByText('1 key with today').waitFor();
+  assert.equal(await button(page, 'Watch').count(), 0);
+  await page.getByRole('link', { name: 'Overview' }).click();
+  await page.getByText('Only users who may read all keys see them.').waitFor();
+  await done();
+});
+
 test('a revoked permission is named in plain words', async () => {
   root('role grant-permission shop read shop/ --prefix');
   root('put shop/a 1');
@@ -169,7 +255,7 @@ test('a revoked permission is named in plain words', async () => {
   await watching;
   root('role revoke-permission shop shop/ --prefix');
   root('put shop/a 2');
-  await page.getByText('This page no longer follows the key. Your roles do not allow this').waitFor();
+  await page.getByText(/^As of .* Your roles do not allow this/).waitFor();
   await done();
 });
 

@@ -188,8 +188,10 @@ test('a deleted key shows its last value, and a user who may write puts it back'
   const { header } = JSON.parse(first.ctl(ROOT, 'put', 'other', 'x', '-w', 'json'));
   await page.getByRole('button', { name: 'View' }).nth(2).waitFor();
   first.ctl(ROOT, 'compaction', '--physical', String(header.revision));
-  await page.getByRole('button', { name: 'View' }).last().click();
-  await page.getByText(/^The version of revision \d+ is compacted/).waitFor();
+  await page.getByRole('button', { name: 'View' }).nth(1).waitFor({ state: 'detached' });
+  await page.getByText('If this key existed earlier, those versions are gone.').waitFor();
+  await page.goto(`${first.console}/#/key/shop/price?revision=2`);
+  await page.getByText('The version of revision 2 is compacted').waitFor();
 
   const authorization = (await page.evaluate(() => sessionStorage.getItem('token'))) ?? '';
   for (const [route, request] of Object.entries({

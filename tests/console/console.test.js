@@ -114,7 +114,7 @@ test('a restored store shows its number of keys, and its revision in one line on
   const revision = await fact('Revision').evaluate((value) => value.firstChild?.textContent);
   assert.equal(alone.ctl('get', 'a', `--rev=${revision}`, '--print-value-only'), 'x\n');
   const largest = page.getByRole('table', { name: 'Largest prefixes' });
-  assert.equal(await largest.locator('[data-title=Keys]').textContent(), '1');
+  assert.equal(await largest.getByRole('row', { name: 'Total' }).locator('[data-title=Keys]').textContent(), '1');
   await look(page, 'restored');
   await done();
 });

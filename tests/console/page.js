@@ -43,9 +43,9 @@ export async function visit(server, view, options) {
   // The console itself asks only about unsaved changes, and the test answers.
   page.on('dialog', (dialog) => dialog.type() === 'alert' && faults.push(`a script ran: ${dialog.message()}`));
   page.on('request', (request) => request.url().startsWith(server.console) || faults.push(`asked ${request.url()}`));
-  // The browser also notes each answer that says no, which some tests ask for.
+  // The browser also notes each answer that says no and each lost connection, which some tests ask for.
   const isAnswer = /** @param {string} text */ (text) =>
-    text.startsWith('Failed to load resource: the server responded');
+    /^Failed to load resource: (the server responded|net::ERR_(CONNECTION_|EMPTY_RESP|INCOMPLETE_))/.test(text);
   page.on('console', (message) => isAnswer(message.text()) || faults.push(message.text()));
   await page.goto(`${server.console}/${view}`);
   return { page, done: () => context.close().then(() => assert.deepEqual(faults, [])) };

@@ -69,7 +69,9 @@ export class Server {
   async #run(flags, scheme) {
     const any = 'http://127.0.0.1:0';
     const urls = { 'listen-client-urls': any, 'advertise-client-urls': any, 'listen-peer-urls': any };
-    const all = { ...urls, 'data-dir': join(this.#dir, 'data'), 'listen-console-urls': `${scheme}://127.0.0.1:0` };
+    // An open page finds the member again after a restart.
+    const page = this.console || `${scheme}://127.0.0.1:0`;
+    const all = { ...urls, 'data-dir': join(this.#dir, 'data'), 'listen-console-urls': page };
     const named = Object.entries(all).map(([name, value]) => `--${name}=${value}`);
     this.#process = spawn(etch, [...named, ...flags], { stdio: ['ignore', 'ignore', 'pipe'] });
     const lines = createInterface({ input: /** @type {import('node:stream').Readable} */ (this.#process.stderr) });

@@ -12,8 +12,6 @@ const REWORDED = new Map([
   ['permission denied', 'Your roles do not allow this (permission denied).'],
   ['context deadline exceeded', 'The cluster did not answer in time.'],
 ]);
-/** Milliseconds after which the page stops waiting for the result of a change. The server gives up sooner. */
-const WRITE_TIMEOUT = 30_000;
 
 /** An answer that says no. */
 export class Refused extends Error {
@@ -29,6 +27,17 @@ export class Refused extends Error {
     this.isDenied = code === PERMISSION_DENIED;
     this.needsLogin = code === UNAUTHENTICATED || LOGIN_NEEDED.includes(message);
   }
+}
+
+/**
+ * For `catch`: turns a lack of permission into no result.
+ * @param {unknown} error
+ */
+export function ignoreDenial(error) {
+  if (!(error instanceof Refused && error.isDenied)) {
+    throw error;
+  }
+  return undefined;
 }
 
 /** No answer at all. */
@@ -114,23 +123,6 @@ export function stream(method, request, signal) {
 }
 
 /**
- * Makes a call that changes something. If its result is unknown, the error says so.
- * @param {string} method
- * @param {object} request
- */
-export async function write(method, request) {
-  try {
-    return await call(method, request, AbortSignal.timeout(WRITE_TIMEOUT));
-  } catch (error) {
-    if (error instanceof Refused && error.status < 500) {
-      throw error;
-    }
-    const why = (error instanceof Refused ? error : new Unreachable()).message.replace(/\.$/, '');
-    throw new Error(`The change was not confirmed (${why}). It may have been made, or may still be made.`);
-  }
-}
-
-/**
  * @param {string} name
  * @param {string} password
  */
@@ -150,43 +142,6 @@ export const lastUser = () => sessionStorage.getItem(USER);
 
 /** @param {number} time in milliseconds */
 export const pause = (time) => new Promise((resolve) => setTimeout(resolve, time));
-
-/**
- * Does something again and again, with pauses before it, while the page is seen.
- * @param {number} time of a pause, in milliseconds
- * @param {AbortSignal} signal
- * @param {() => Promise<void>} work
- */
-export async function repeat(time, signal, work) {
-  while (!signal.aborted) {
-    await pause(time);
-    await isSeen(signal);
-    if (!signal.aborted) {
-      await work();
-    }
-  }
-}
-
-/**
- * Returns a function that has `work` done soon. Two runs never overlap, and the pause between them grows with the time
- * that a run takes, so that a large list does not keep the server busy.
- * @param {number} time the shortest pause, in milliseconds
- * @param {AbortSignal} signal
- * @param {() => unknown} work must handle its own errors
- */
-export function throttled(time, signal, work) {
-  let [isDue, isRunning] = [false, false];
-  return async () => {
-    isDue = true;
-    while (isDue && !isRunning && !signal.aborted) {
-      [isDue, isRunning] = [false, true];
-      const start = performance.now();
-      await work();
-      await pause(Math.max(time, 2 * (performance.now() - start)));
-      isRunning = false;
-    }
-  };
-}
 
 /**
  * Waits until the page is seen: a tab in the background has no use for news.

@@ -26,7 +26,7 @@ import { ago, bytes, count, millis, moment, rate } from './format.js';
 /** @typedef {{ at: number, tookMs: number, method: string, client: string, content: string }} Slow */
 /**
  * @typedef {{ problems: import('./health.js').Problem[], members: Member[], events: { at: number, text: string }[],
- *   notes: import('./health.js').Problem[], replicas: Replica[], healthy: boolean,
+ *   notes: import('./health.js').Problem[], replicas: Replica[], healthy: boolean, hasLeader: boolean,
  *   slow: Slow[] | null }} Cluster
  */
 
@@ -58,8 +58,11 @@ function checks(integrity) {
   ];
 }
 
-/** @param {Replica[]} replicas */
-export function replicaCard(replicas) {
+/**
+ * Nothing if there are no replicas.
+ * @param {Replica[]} replicas
+ */
+export function replicaTable(replicas) {
   const columns = [
     ...['Name', 'Source', 'Version'].map((title) => ({ title })),
     ...['Revision', 'Lag', 'Delay'].map((title) => ({ title, kind: NUMBER })),
@@ -72,8 +75,7 @@ export function replicaCard(replicas) {
     count(replica.lag_entries),
     millis(replica.lag_ms),
   ]);
-  const title = 'Read replicas';
-  return rows.length > 0 && h('section', { class: 'card' }, h('h2', {}, title), table(title, columns, rows));
+  return rows.length > 0 && table('Read replicas', columns, rows);
 }
 
 /** @param {Member[]} members */
@@ -136,7 +138,7 @@ export function memberDetails(members) {
  * Nothing if no member has an archive.
  * @param {Member[]} members
  */
-export function archiveCard(members) {
+export function archiveFacts(members) {
   const archives = members.flatMap(({ vitals }) => vitals?.archive ?? []);
   const newest = /** @param {keyof Archive} name */ (name) => Math.max(...archives.map((one) => one[name]));
   const [passed, failed] = [newest('lastTrial'), newest('lastFailure')];
@@ -147,16 +149,11 @@ export function archiveCard(members) {
   return (
     archives.length > 0 &&
     h(
-      'section',
-      { class: 'card' },
-      h('h2', {}, 'Archive'),
-      h(
-        'dl',
-        { class: 'line' },
-        fact('Reaches back to', newest('oldest') ? moment(newest('oldest')) : 'no base yet'),
-        fact('Lag', millis(lag)),
-        fact('Last trial restore', trial),
-      ),
+      'dl',
+      { class: 'line' },
+      fact('Reaches back to', newest('oldest') ? moment(newest('oldest')) : 'no base yet'),
+      fact('Lag', millis(lag)),
+      fact('Last trial restore', trial),
     )
   );
 }

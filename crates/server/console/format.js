@@ -69,12 +69,15 @@ export function moment(time) {
   return day(time) === day(Date.now()) ? clock(time) : `${day(time)}, ${clock(time)}`;
 }
 
-/** The label of a list that was read just now. It has the date, because a tab can stay open for days. */
-export const asOf = () =>
-  `As of ${new Date().toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })}, ${clock(Date.now())}`;
+/**
+ * The label of something that was read at `time`. It has the date, because a tab can stay open for days.
+ * @param {number} time
+ */
+export const asOf = (time) =>
+  `As of ${new Date(time).toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })}, ${clock(time)}`;
 
 /**
  * A lease ID as etchctl prints it.
  * @param {string} id in decimal, as in the API
  */
-export const leaseId = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
+export const leaseId = (id) => BigInt.asUintN(64, BigInt(id)).toString(16).padStart(16, '0');

@@ -1,17 +1,18 @@
 // The line on every page that says whether all is well, and if not, what to do. It polls the cluster for all views.
 
-import { get, Refused, repeat } from './api.js';
+import { get, Refused } from './api.js';
 import { visible } from './bytes.js';
 import { h, replace, withCode } from './dom.js';
 import { counted } from './format.js';
+import { Poll, setHasLeader } from './poll.js';
 
 /** @typedef {import('./cluster.js').Cluster} Cluster */
 /** @typedef {{ isEmergency: boolean, text: string, advice: string }} Problem */
 
 /** Milliseconds between two polls. */
 const PAUSE = 2500;
-/** An older answer says nothing about now. A poll takes some seconds if other members hang. */
-const MAX_AGE = 10_000;
+/** A poll takes some seconds if other members hang. */
+const TIMEOUT = 10_000;
 const OLD = { isEmergency: false, text: 'What is shown is old.', advice: 'This member has not answered yet.' };
 const SILENT = {
   isEmergency: true,
@@ -22,7 +23,11 @@ const SILENT = {
 export const healthLine = h('div', { id: 'health', 'aria-live': 'polite' });
 /** @type {Cluster | undefined} */
 let newest;
-let drawnAt = 0;
+/**
+ * The poll belongs to the login, not to a view: it must also run while no view can be opened.
+ * @type {{ poll: Poll<Cluster>, stop: AbortController } | undefined}
+ */
+let running;
 
 /**
  * Calls `show` with the state of the cluster, now and after each poll.
@@ -35,38 +40,38 @@ export function onCluster(signal, show) {
   update();
 }
 
-/** Forgets what the last user was allowed to see. */
-export function clearHealth() {
-  newest = undefined;
+/** Stops the poll, and forgets what the last user was allowed to see. */
+export function stopHealth() {
+  running?.stop.abort();
+  [running, newest] = [undefined, undefined];
   replace(healthLine);
 }
 
-/** @param {AbortSignal} signal */
-export async function pollHealth(signal) {
-  // A tab in the background does not poll, and the timers of a sleeping computer do not run.
-  const expire = () => Date.now() - drawnAt > MAX_AGE && healthLine.querySelector('.well') && draw([OLD]);
-  const timer = setInterval(expire, 500);
-  signal.addEventListener('abort', () => clearInterval(timer));
-  document.addEventListener('visibilitychange', expire, { signal });
-  const poll = async () => {
-    try {
-      /** @type {Cluster} */
-      const cluster = await get('/api/cluster', AbortSignal.any([signal, AbortSignal.timeout(MAX_AGE)]));
-      [newest, drawnAt] = [cluster, Date.now()];
-      draw(cluster.problems, cluster);
-      healthLine.dispatchEvent(new Event('cluster'));
-    } catch (error) {
-      if (error instanceof Refused) {
-        // A member that does not serve answers with several paragraphs.
-        const advice = visible(error.message.replace(/\n+/g, ' '));
-        error.needsLogin || draw([{ ...OLD, isEmergency: true, advice }]);
-      } else if (!signal.aborted) {
-        draw([SILENT]);
+/** Starts the poll, unless it runs already, and returns it. */
+export function pollHealth() {
+  if (!running) {
+    const stop = new AbortController();
+    const poll = new Poll({
+      signal: stop.signal,
+      pause: PAUSE,
+      timeout: TIMEOUT,
+      read: (signal) => get('/api/cluster', signal),
+      draw: (/** @type {Cluster} */ cluster) => {
+        newest = cluster;
+        setHasLeader(cluster.hasLeader);
+        healthLine.dispatchEvent(new Event('cluster'));
+      },
+    });
+    poll.onAge(stop.signal, ({ error, whyOld }) => {
+      if (error) {
+        draw([error instanceof Refused ? { ...OLD, isEmergency: true, advice: visible(whyOld) } : SILENT]);
+      } else if (newest) {
+        whyOld ? draw([OLD]) : draw(newest.problems, newest);
       }
-    }
-  };
-  await poll();
-  await repeat(PAUSE, signal, poll);
+    });
+    running = { poll, stop };
+  }
+  return running.poll;
 }
 
 /**

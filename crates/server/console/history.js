@@ -2,14 +2,16 @@
 
 import { call, post } from './api.js';
 import { fromBase64, toBase64 } from './bytes.js';
-import { h, problem, replace, table } from './dom.js';
+import { h, moreButton, problem, replace, table } from './dom.js';
 import { bytes } from './format.js';
 import { pagesOf, remember } from './links.js';
+import { whenChanged } from './poll.js';
 import { Previews } from './previews.js';
 import { difference, valueCard } from './value.js';
 
 /** @typedef {import('./watch.js').KeyValue} KeyValue */
 /** @typedef {{ revision: number, version: number | null, size: number | null }} Version `null` for a deletion */
+/** @typedef {{ versions: Version[], hasMore: boolean, compactRevision: number }} Versions */
 
 /**
  * Reads a key as it was at a revision. Returns nothing for a deletion.
@@ -35,7 +37,7 @@ async function read(key, revision, signal) {
  * @param {Uint8Array} key
  * @param {number} pages
  * @param {AbortSignal} signal
- * @returns {Promise<{ versions: Version[], hasMore: boolean, compactRevision: number }>}
+ * @returns {Promise<Versions>}
  */
 async function readVersions(key, pages, signal) {
   /** @type {Version[]} */
@@ -51,13 +53,16 @@ async function readVersions(key, pages, signal) {
 }
 
 /**
- * What a compaction may have removed from a complete list. Nothing is missing if the list begins with the key's creation.
+ * What a compaction may have removed from a complete list. Even a key's creation can follow a deletion that is gone.
  * @param {Version[]} versions
  * @param {number} compacted
  */
 function compactionNote(versions, compacted) {
-  if (compacted <= 0 || versions.at(-1)?.version === 1) {
+  if (compacted <= 0) {
     return false;
+  }
+  if (versions.at(-1)?.version === 1) {
+    return `The history up to revision ${compacted} is compacted. If this key existed earlier, those versions are gone.`;
   }
   return versions.length
     ? `Versions that ended before revision ${compacted} are compacted.`
@@ -109,9 +114,10 @@ function revisionChoice(id, place, chosen) {
  * @param {Uint8Array} key
  * @param {URLSearchParams} options
  * @param {AbortSignal} signal
- * @param {((old: KeyValue) => Promise<boolean>) | null} putBack for a user who may write the key
+ * @param {{ refresh: () => Promise<void>, beginPutBack?: () => (old: KeyValue) => Promise<boolean> }} page
+ *   the page polls with `read` and `draw`. `beginPutBack`, for a user who may write the key, notes the current version
  */
-export function keyHistory(key, options, signal, putBack) {
+export function keyHistory(key, options, signal, { refresh, beginPutBack }) {
   const option = /** @param {string} name */ (name) => Number.parseInt(options.get(name) ?? '', 10) || 0;
   /** What the user has opened below the list. */
   let opened = { revision: option('revision'), from: option('from'), to: option('to') };
@@ -133,6 +139,7 @@ export function keyHistory(key, options, signal, putBack) {
   const list = h('div', { class: 'rows changes' });
   const note = h('div', {});
   const detail = h('div', { class: 'view' });
+  const standing = h('p', { class: 'note' });
   const element = h(
     'section',
     { class: 'card view', hidden: true },
@@ -143,14 +150,30 @@ export function keyHistory(key, options, signal, putBack) {
     detail,
   );
 
+  /** @type {Versions | undefined} */
+  let known;
+  /** The revision whose value is shown below the list. */
+  let shown = 0;
+  const drawStanding = () => {
+    const { versions = [], hasMore = true } = known ?? {};
+    const isGone = !hasMore && !versions.some(({ revision }) => revision === shown);
+    standing.hidden = versions[0]?.revision === shown;
+    replace(
+      standing,
+      'This is not the current version.',
+      isGone && ' A compaction has removed this version meanwhile.',
+    );
+  };
   const valueParts = /** @param {number} revision */ async (revision) => {
+    const putBack = beginPutBack?.();
     const kv = await read(key, revision, signal);
     if (!kv) {
       return [h('p', {}, `The key was deleted at revision ${revision}.`)];
     }
-    const onclick = async () => (await putBack?.(kv)) && open({});
+    const onclick = async () => putBack && (await putBack(kv)) && open({});
     return [
       h('h3', {}, `The value of revision ${revision}`),
+      standing,
       valueCard(key, fromBase64(kv.value), { form: '', reveal: false }),
       putBack && h('button', { type: 'button', onclick }, 'Put back'),
     ];
@@ -160,9 +183,10 @@ export function keyHistory(key, options, signal, putBack) {
     const [before, value] = kvs.map((kv) => kv && (kv.value ?? ''));
     return [h('h3', {}, `From revision ${a} to ${b}`), difference(key, before, value)];
   };
+  let draws = 0;
   /** @param {number} [fallback] the revision to show if the user has opened nothing */
   const drawDetail = async (fallback) => {
-    const asked = opened;
+    const [asked, number] = [opened, ++draws];
     const revision = isOpened() ? asked.revision : fallback;
     const parts = revision
       ? valueParts(revision)
@@ -170,7 +194,11 @@ export function keyHistory(key, options, signal, putBack) {
         ? differenceParts(asked.from, asked.to)
         : Promise.resolve([]);
     const children = await parts.catch((error) => [problem(error)]);
-    asked === opened && replace(detail, ...children);
+    if (number === draws) {
+      shown = revision ?? 0;
+      drawStanding();
+      replace(detail, ...children);
+    }
   };
   /** @param {Partial<typeof opened>} wanted */
   const open = async (wanted) => {
@@ -184,40 +212,40 @@ export function keyHistory(key, options, signal, putBack) {
   let pages = pagesOf(options);
   const older = () => {
     remember({ pages: ++pages });
-    refresh();
+    return refresh();
   };
-  let loads = 0;
   /** The revision whose value is shown because the key is deleted. */
   let lastValue = 0;
-  const load = async () => {
-    const number = ++loads;
-    const { versions, hasMore, compactRevision } = await readVersions(key, pages, signal);
-    if (number !== loads) {
-      return;
-    }
+  let drawn = Promise.resolve();
+  const draw = whenChanged((/** @type {Versions} */ now) => {
+    known = now;
+    const { versions, hasMore, compactRevision } = now;
     const kvs = versions.map(({ revision }) => ({ key: toBase64(key), mod_revision: String(revision) }));
     const values = [...previews.cells(kvs, signal).values()];
     replace(
       list,
       versions.length > 0 && versionTable(versions, values, (revision) => open({ revision })),
-      hasMore && h('button', { type: 'button', onclick: older, 'data-focus': 'older' }, 'Show older'),
+      hasMore && moreButton('Show older', list, older),
     );
     const missing = !hasMore && compactionNote(versions, compactRevision);
     replace(note, missing && h('p', { class: 'sum' }, missing));
     from.offer(versions);
     to.offer(versions);
     compare.hidden = versions.length < 2;
-    element.hidden = versions.length === 0 && !missing;
+    element.hidden = versions.length === 0 && !missing && !isOpened();
+    drawStanding();
+    // A key that is deleted shows its last value.
     const last = versions[0]?.size === null ? (versions[1]?.revision ?? 0) : 0;
-    const isDue = isOpened() ? !detail.hasChildNodes() : last !== lastValue;
+    if (isOpened() ? draws === 0 : last !== lastValue) {
+      drawn = drawDetail(last);
+    }
     lastValue = last;
-    isDue && (await drawDetail(last));
+  });
+  return {
+    element,
+    read: /** @param {AbortSignal} signal */ (signal) => readVersions(key, pages, signal),
+    draw,
+    /** Resolves to the element with the version or the comparison that the address names, once it is drawn. */
+    opened: () => drawn.then(() => isOpened() && detail),
   };
-  /** Reads the list again. A key that is deleted shows its last value. */
-  const refresh = () =>
-    load().catch((error) => {
-      element.hidden = false;
-      replace(note, problem(`The history may be out of date. ${error.message}`));
-    });
-  return { element, refresh };
 }

@@ -1,14 +1,14 @@
 // The key browser: keys as folders between separators, and their changes as they come.
 
-import { call, post, Refused, throttled } from './api.js';
+import { call, post, Refused } from './api.js';
 import { endOf, equal, fromBase64, NO_END, parse, show, startsWith, toBase64 } from './bytes.js';
-import { h, popUp, problem, replace, table } from './dom.js';
-import { asOf, bytes, clock, count, counted, leaseId } from './format.js';
+import { h, moreButton, popUp, problem, replace, table } from './dom.js';
+import { bytes, clock, count, counted } from './format.js';
 import {
+  allKeysLink,
   folderLink,
   folderOf,
   keyLink,
-  leaseLink,
   newKeyLink,
   pagesOf,
   remember,
@@ -17,9 +17,10 @@ import {
   setSeparator,
   withOptions,
 } from './links.js';
-import { grants, readable } from './permissions.js';
+import { grants, mayRead, readable } from './permissions.js';
+import { LIVE, NEVER, Poll } from './poll.js';
 import { Previews } from './previews.js';
-import { LONGEST_QUEUE, queueOf, readQueue } from './queue.js';
+import { holderNotes, LONGEST_QUEUE, queueOf, queueTable, readQueue } from './queue.js';
 import { search } from './search.js';
 import { range } from './users.js';
 import { difference, preview } from './value.js';
@@ -37,9 +38,8 @@ import { watch } from './watch.js';
 
 /** Keys read at once, and rows shown at once. */
 const PAGE = 200;
-/** Milliseconds between two readings of a list that keeps changing. */
-const REST = 1000;
 const CHANGES = 50;
+const SLASH = '/'.charCodeAt(0);
 
 /**
  * Lists what is directly in a folder. A request brings a page of keys; of a folder that goes on behind them all others
@@ -50,7 +50,7 @@ const CHANGES = 50;
  * @returns {Promise<Listing>}
  */
 async function list(prefix, most, signal) {
-  const end = endOf(prefix);
+  const [end, folderEnd] = [endOf(prefix), separator()];
   const read = async (/** @type {Uint8Array} */ start) => {
     const keys = { key: toBase64(start.length ? start : NO_END), range_end: toBase64(end) };
     const answer = await call('kv/range', { ...keys, limit: PAGE, keys_only: true, serializable: true }, signal);
@@ -68,7 +68,7 @@ async function list(prefix, most, signal) {
       return { rows, hasMore: true, total };
     }
     // A separator that a name begins with is no folder of its own.
-    const slash = key.indexOf(separator(), prefix.length + 1);
+    const slash = key.indexOf(folderEnd, prefix.length + 1);
     const before = page.left - at;
     if (slash < 0) {
       rows.push({ name: key, kv });
@@ -105,20 +105,26 @@ async function list(prefix, most, signal) {
 async function folder(prefix, pages, previews, isQueue, signal) {
   const { rows, hasMore, total } = await list(prefix, pages * PAGE, signal);
   const kvs = rows.flatMap(({ kv }) => kv ?? []);
-  const hasOnlyQueue = rows.map(({ kv }) => kv && queueOf(kv)).every((queue) => queue && equal(queue, prefix));
-  if (total > 0 && total <= LONGEST_QUEUE && (isQueue || hasOnlyQueue)) {
-    const queue = await readQueue(prefix, pages * PAGE, signal);
+  const queues = rows.map(({ kv }) => kv && queueOf(kv));
+  // The name of a lock, as clients give it, lacks the slash.
+  const own = prefix.at(-1) === SLASH ? prefix : Uint8Array.of(...prefix, SLASH);
+  const isOwn = /** @param {Uint8Array | undefined} queue */ (queue) => queue && equal(queue, own);
+  if (total > 0 && total <= LONGEST_QUEUE && (isQueue || (queues.every(isOwn) && (own === prefix || !hasMore)))) {
+    const queue = await readQueue(own, pages * PAGE, signal);
     const note = 'The keys are in the order of a lock or an election: the oldest key is first.';
     return {
       sum: counted(queue.total, 'key'),
-      parts: [h('p', { class: 'sum' }, note), queueTable(prefix, queue.kvs, previews.cells(queue.kvs, signal))],
+      parts: [h('p', { class: 'sum' }, note), queueTable(own, queue.kvs, previews.cells(queue.kvs, signal))],
       more: queue.total > queue.kvs.length && 'Show more',
     };
   }
   const sizes = await sizesOf(rows, signal);
+  // A folder that mixes such keys with others is probably no queue.
+  const queued = rows.flatMap(({ kv }, at) => (kv && queues[at] && !equal(queues[at], prefix) ? kv.key : []));
+  const holders = await holderNotes(queued, signal);
   return {
     sum: counted(total, 'key'),
-    parts: [rows.length > 0 && rowTable(prefix, rows, sizes, previews.cells(kvs, signal))],
+    parts: [...holders, rows.length > 0 && rowTable(prefix, rows, sizes, previews.cells(kvs, signal))],
     more: hasMore && 'Show more',
   };
 }
@@ -139,7 +145,7 @@ function searchBar(prefix, part, isDeleted, { isWatching, reload }, ...others) {
   const isByPrefix = () => mode.selectedIndex === 0;
   const label = () => {
     field.setAttribute('aria-label', mode.value);
-    field.placeholder = isByPrefix() || scope.length === 0 ? 'all keys' : `in ${show(scope)}`;
+    field.placeholder = isByPrefix() ? 'all keys' : `in ${show(scope) || 'all keys'}, case-sensitive`;
   };
   const changeMode = () => {
     const [text, start] = [field.value, show(scope)];
@@ -174,17 +180,16 @@ function searchBar(prefix, part, isDeleted, { isWatching, reload }, ...others) {
 }
 
 /**
- * The address holds the options `contains`, `deleted`, `watch` and `pages`.
+ * The address holds the options `contains`, `deleted`, `watch`, `queue`, `separator` and `pages`.
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
  * @param {import('./main.js').Context} context
  */
-export async function keys(view, signal, { argument: prefix, options, session }) {
-  const granted = await grants(session, signal);
+export async function keys(view, signal, { argument: prefix, options, session, granted }) {
   const [part, deleted] = [options.get('contains') ?? '', options.has('deleted')];
   const previews = new Previews();
   let pages = pagesOf(options);
-  const read = async () => {
+  const read = async (/** @type {AbortSignal} */ signal) => {
     if (part || deleted) {
       return search({ ranges: readable(granted, prefix), part: parse(part), deleted }, pages, signal);
     }
@@ -192,64 +197,58 @@ export async function keys(view, signal, { argument: prefix, options, session })
       if (!(error instanceof Refused && error.isDenied)) {
         throw error;
       }
-      live.remove();
       return grants(session, signal).then((now) => allowed(now, pages, signal));
     });
   };
   const sum = h('p', { class: 'sum', role: 'status' }, 'Reading…');
-  const age = h('span', { class: 'sum' });
-  const [changes, notice] = [h('div', {}), h('div', {})];
+  const changes = h('div', {});
   const rows = h('div', { id: 'keys', class: 'rows', onkeydown: step });
   const showMore = () => {
     remember({ pages: ++pages });
-    load();
+    return load();
   };
-  let [loads, lastRead] = [0, ''];
-  const load = async () => {
-    const number = ++loads;
-    try {
-      const content = await read();
-      if (number === loads) {
-        const more =
-          content.more && h('button', { type: 'button', onclick: showMore, 'data-focus': 'more' }, content.more);
-        replace(sum, content.sum);
-        replace(age, watching ? 'Live' : asOf());
-        replace(rows, ...content.parts, more);
-        replace(notice);
-        lastRead = asOf();
-      }
-    } catch (error) {
-      replace(age, lastRead);
-      replace(notice, problem(error));
-      lastRead || replace(sum);
-    }
+  /** @type {{ stop: AbortController, draw: () => void, first: Promise<unknown> } | undefined} */
+  let watching;
+  const draw = /** @param {Content} content */ (content) => {
+    content.sum === sum.textContent || replace(sum, content.sum);
+    replace(rows, ...content.parts, content.more && moreButton(content.more, rows, showMore));
+    watching?.draw();
   };
-  /** @type {AbortController | null} */
-  let watching = null;
+  const poll = new Poll({ signal, pause: NEVER, isReplicated: true, read, draw });
+  poll.onAge(signal, ({ readAt, error }) => error && !readAt && replace(sum));
+  const load = () => poll.refresh();
   /** @param {boolean} isOn */
-  const setWatch = async (isOn) => {
-    watching?.abort();
-    watching = isOn ? new AbortController() : null;
+  const setWatch = (isOn) => {
+    watching?.stop.abort();
     live.setAttribute('aria-pressed', String(isOn));
     remember({ watch: isOn });
     replace(changes);
-    const stop = /** @param {Error} error */ (error) => {
+    const fail = /** @param {Error} error */ (error) => {
       setWatch(false);
       replace(changes, problem(`The watch has ended. ${error.message}`));
     };
-    await (watching ? follow(prefix, AbortSignal.any([signal, watching.signal]), changes, load, stop) : load());
+    const stop = new AbortController();
+    watching = isOn
+      ? { stop, ...follow(prefix, AbortSignal.any([signal, stop.signal]), changes, poll, fail) }
+      : undefined;
+    poll.pause = isOn ? LIVE : NEVER;
   };
-  const live = h('button', { type: 'button', onclick: () => setWatch(!watching) }, 'Watch');
+  const mayWatch = mayRead(granted, prefix);
+  const live = h('button', { type: 'button', 'aria-pressed': 'false', onclick: () => setWatch(!watching) }, 'Watch');
   const option = /** @param {string} one */ (one) => h('option', { selected: one.charCodeAt(0) === separator() }, one);
   const regroup = () => {
     setSeparator(separators.value);
     replace(folders, ...path(prefix));
+    create.href = newKeyLink(prefix);
+    widen.href = everywhere();
     load();
   };
   const separators = h('select', { onchange: regroup }, ...SEPARATORS.map(option));
   const folders = h('nav', { 'aria-label': 'Folders', class: 'path' }, ...path(prefix));
   const refresh = h('button', { type: 'button', class: 'link', onclick: load }, 'Refresh');
-  const everywhere = withOptions(folderLink(new Uint8Array()), { contains: part, deleted });
+  const everywhere = () => withOptions(allKeysLink(), { contains: part, deleted });
+  const widen = h('a', { href: everywhere() }, 'Search all keys');
+  const create = h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key');
   const scope = ['Only keys in ', h('span', { class: 'key' }, show(prefix)), ' are searched. '];
   replace(
     view,
@@ -260,27 +259,33 @@ export async function keys(view, signal, { argument: prefix, options, session })
       deleted,
       { isWatching: () => !!watching, reload: load },
       h('label', { class: 'check' }, 'Separator', separators),
-      live,
-      granted.some((grant) => grant.write) && h('a', { class: 'button', href: newKeyLink(prefix) }, 'New key'),
+      mayWatch && live,
+      granted.some((grant) => grant.write) && create,
     ),
     prefix.length > 0 && folders,
-    prefix.length > 0 && part !== '' && h('p', {}, ...scope, h('a', { href: everywhere }, 'Search all keys')),
+    prefix.length > 0 && part !== '' && h('p', {}, ...scope, widen),
     changes,
-    notice,
-    h('section', { class: 'card' }, h('div', { class: 'age' }, sum, h('span', {}, age, ' ', refresh)), rows),
+    h(
+      'section',
+      { class: 'card' },
+      h('div', { class: 'age' }, sum, h('span', {}, poll.label(rows), ' ', refresh)),
+      rows,
+    ),
   );
-  signal.aborted || (await setWatch(options.has('watch')));
+  mayWatch && options.has('watch') && setWatch(true);
+  await Promise.all([poll.first, watching?.first]);
 }
 
 /**
- * Shows the changes of a folder, and brings its list up to date after them. Resolves after the first reading.
+ * Collects the changes of a folder, and has its list read again after them. `draw` shows the changes in `place`.
+ * `first` resolves after the first reading.
  * @param {Uint8Array} prefix
  * @param {AbortSignal} signal
  * @param {HTMLElement} place
- * @param {() => Promise<void>} load
+ * @param {Poll<Content>} poll
  * @param {(error: Error) => void} stop called if the watch fails
  */
-async function follow(prefix, signal, place, load, stop) {
+function follow(prefix, signal, place, poll, stop) {
   /** @type {{ time: Date, change: Change }[]} */
   let newest = [];
   const draw = () => {
@@ -305,10 +310,6 @@ async function follow(prefix, signal, place, load, stop) {
     const text = newest.length ? table('Changes', columns, cells) : h('p', {}, 'Changes appear here as they come.');
     replace(place, h('section', { class: 'card changes' }, h('h2', {}, 'Changes'), text));
   };
-  const refresh = throttled(REST, signal, () => {
-    draw();
-    return load();
-  });
   const report = /** @param {Change[]} changes */ (changes) => {
     const time = new Date();
     newest = [
@@ -318,7 +319,7 @@ async function follow(prefix, signal, place, load, stop) {
         .reverse(),
       ...newest,
     ].slice(0, CHANGES);
-    refresh();
+    poll.wake();
   };
   const keys = { key: prefix.length ? prefix : NO_END, end: endOf(prefix) };
   // The revision is read before the list, so that no change falls between the list and the watch.
@@ -329,7 +330,7 @@ async function follow(prefix, signal, place, load, stop) {
       signal,
     );
     draw();
-    await load();
+    await poll.refresh();
     return Number(header.revision) + 1;
   };
   const first = begin();
@@ -340,7 +341,7 @@ async function follow(prefix, signal, place, load, stop) {
     }
   };
   run().catch((error) => signal.aborted || stop(error));
-  await Promise.allSettled([first]);
+  return { draw, first: Promise.allSettled([first]) };
 }
 
 /**
@@ -348,7 +349,7 @@ async function follow(prefix, signal, place, load, stop) {
  * @param {Uint8Array} prefix
  */
 function path(prefix) {
-  const links = [h('a', { href: folderLink(new Uint8Array()) }, 'All keys')];
+  const links = [h('a', { href: allKeysLink() }, 'All keys')];
   let start = 0;
   for (let slash = prefix.indexOf(separator(), 1); slash >= 0; slash = prefix.indexOf(separator(), start + 1)) {
     const part = show(prefix.slice(start, slash + 1));
@@ -411,26 +412,6 @@ function rowTable(prefix, rows, sizes, values) {
     ];
   });
   return table('Keys', columns, cells);
-}
-
-/**
- * @param {Uint8Array} prefix
- * @param {KeyValue[]} kvs oldest first
- * @param {Map<KeyValue, HTMLElement>} values
- */
-function queueTable(prefix, kvs, values) {
-  const titles = ['Name', 'Place', 'Value', 'Lease'].map((title) => ({ title }));
-  const cells = kvs.map((kv, at) => {
-    const [key, lease] = [fromBase64(kv.key), leaseId(kv.lease ?? '0')];
-    return [
-      h('a', { href: keyLink(key), class: 'key' }, show(key.slice(prefix.length)) || '(empty name)'),
-      at === 0 ? h('b', {}, '1: holds the lock or leads') : `${at + 1}: waits`,
-      values.get(kv),
-      kv.lease ? h('a', { href: leaseLink(lease), class: 'key' }, lease) : 'none',
-      kv.create_revision,
-    ];
-  });
-  return table('Queue', [...titles, { title: 'Created at revision', kind: 'number' }], cells);
 }
 
 /**

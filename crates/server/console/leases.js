@@ -1,10 +1,13 @@
 // Leases: how long they live, and the keys that go with them.
 
-import { call, Refused, repeat, throttled, write } from './api.js';
+import { call, ignoreDenial } from './api.js';
 import { fromBase64, short, show, toBase64 } from './bytes.js';
-import { attempt, confirm, h, problem, replace, table } from './dom.js';
-import { asOf, counted, duration, leaseId } from './format.js';
-import { folderLink, keyLink, leaseLink, pagesOf, remember } from './links.js';
+import { h, moreButton, replace, table } from './dom.js';
+import { counted, duration, leaseId } from './format.js';
+import { askAndChange, Impossible, revokeLease } from './guard.js';
+import { allKeysLink, folderLink, keyLink, leaseLink, pagesOf, remember } from './links.js';
+import { mayWrite } from './permissions.js';
+import { Poll, whenChanged } from './poll.js';
 import { queueOf, readQueue } from './queue.js';
 
 /** @typedef {{ ID: string, TTL?: string, grantedTTL?: string, keys?: string[] }} Lease */
@@ -24,77 +27,75 @@ const PAUSE = 2000;
  * @param {AbortSignal} signal
  * @param {import('./main.js').Context} context
  */
-export async function leases(view, signal, { text: wanted, options, session }) {
+export async function leases(view, signal, { text: wanted, options, session, granted }) {
   const sum = h('p', { class: 'sum', role: 'status' }, 'Reading…');
-  const age = h('span', { class: 'sum' });
-  const [notice, failure] = [h('div', {}), h('div', {})];
+  const notice = h('div', {});
   const rows = h('div', { class: 'rows' });
-  const isOne = /^[0-9a-f]+$/.test(wanted);
-  const heading = h('h1', { tabindex: -1 }, isOne ? `Lease ${wanted}` : 'Leases');
+  const one = /^[0-9a-f]+$/.test(wanted) && String(BigInt.asIntN(64, BigInt(`0x${wanted}`)));
+  const heading = h('h1', { tabindex: -1 }, one ? `Lease ${leaseId(one)}` : 'Leases');
+  let pages = pagesOf(options);
+  const more = /** @param {string} text */ (text) =>
+    moreButton(text, rows, () => {
+      remember({ pages: ++pages });
+      return poll.refresh();
+    });
+  /** @param {Row} row */
+  const revokeButton = (row) => {
+    const { ID, keys = [] } = row.lease;
+    const onclick = async () => {
+      const task = { question: `Revoke lease ${leaseId(ID)}?`, action: 'Revoke', seen: row, describe: loss };
+      const change = revokeLease(ID, (/** @type {Row} */ seen) => conflict(seen, signal));
+      (await askAndChange({ ...task, change }, notice, signal)) && heading.focus();
+      poll.refresh();
+    };
+    const mayRevoke = session.isAdmin || (!!session.user && keys.every((key) => mayWrite(granted, fromBase64(key))));
+    return mayRevoke && h('button', { type: 'button', onclick, 'data-focus': leaseId(ID) }, 'Revoke');
+  };
+  const read = async (/** @type {AbortSignal} */ signal) => {
+    const ids = one ? [one] : await all(signal);
+    const found = await Promise.all(ids.slice(0, pages * PAGE).map((id) => look(id, signal)));
+    const alive = found.filter((lease) => lease.TTL !== '-1');
+    const list = await withKeys(alive, one ? pages * KEYS_PAGE : KEYS, signal);
+    // The time that is left changes at each poll, and is no reason to draw the table again.
+    const steady = list.map((row) => ({ ...row, lease: { ...row.lease, TTL: undefined } }));
+    const listing = { list: steady, total: ids.length, hasMore: ids.length > found.length };
+    return { listing, left: alive.map(({ TTL }) => Number(TTL ?? 0)) };
+  };
+  const drawList = whenChanged(
+    (/** @type {{ list: Row[], total: number, hasMore: boolean } | undefined} */ listing) => {
+      if (!listing) {
+        const why = one
+          ? 'This lease has keys that you may not read.'
+          : 'Some leases have keys that you may not read, so there is no list. The page of a key leads to its lease.';
+        replace(rows);
+        return replace(sum, why, ' ', h('a', { href: allKeysLink() }, 'Go to your keys'));
+      }
+      const { list, total, hasMore } = listing;
+      replace(sum, one ? list.length === 0 && 'This lease has ended.' : counted(total, 'lease'));
+      replace(rows, list.length > 0 && leaseTable(list, one ? more : null, revokeButton), hasMore && more('Show more'));
+    },
+  );
+  const poll = new Poll({
+    signal,
+    pause: PAUSE,
+    isReplicated: true,
+    read: (signal) => read(signal).catch(ignoreDenial),
+    draw: (answer) => {
+      drawList(answer?.listing);
+      for (const [at, cell] of rows.querySelectorAll('[data-title="Time left"]').entries()) {
+        replace(cell, duration(answer?.left[at] ?? 0));
+      }
+    },
+  });
+  poll.onAge(signal, ({ readAt, error }) => error && !readAt && replace(sum));
   replace(
     view,
     heading,
-    isOne && h('nav', { class: 'path' }, h('a', { href: '#/leases' }, 'All leases')),
+    one && h('nav', { class: 'path' }, h('a', { href: '#/leases' }, 'All leases')),
     notice,
-    failure,
-    h('section', { class: 'card' }, h('div', { class: 'age' }, sum, age), rows),
+    h('section', { class: 'card' }, h('div', { class: 'age' }, sum, poll.label(rows)), rows),
   );
-  let pages = pagesOf(options);
-  const more = () => {
-    remember({ pages: ++pages });
-    refresh();
-  };
-  const askAndRevoke = /** @param {Row} row */ async (row) => {
-    if (await confirm(`Revoke lease ${leaseId(row.lease.ID)}?`, loss(row), 'Revoke', signal)) {
-      (await attempt(notice, 'Waiting for the cluster…', () => revoke(row.lease, signal))) && heading.focus();
-      await refresh();
-    }
-  };
-  let [loads, drawn] = [0, ''];
-  const load = async () => {
-    const number = ++loads;
-    const ids = isOne ? [String(BigInt.asIntN(64, BigInt(`0x${wanted}`)))] : await all(signal);
-    const found = await Promise.all(ids.slice(0, pages * PAGE).map((id) => look(id, signal)));
-    const alive = found.filter((lease) => lease.TTL !== '-1');
-    const list = await withKeys(alive, isOne ? pages * KEYS_PAGE : KEYS, signal);
-    if (number !== loads) {
-      return;
-    }
-    const total = isOne ? (alive.length ? '' : 'This lease has ended.') : counted(ids.length, 'lease');
-    total === sum.textContent || replace(sum, total);
-    replace(age, asOf());
-    // A table that was drawn anew at each poll would lose the text that the user has selected.
-    const content = JSON.stringify([ids.length, list], (name, value) => (name === 'TTL' ? undefined : value));
-    if (content !== drawn) {
-      drawn = content;
-      replace(
-        rows,
-        list.length > 0 && leaseTable(list, isOne ? more : null, session.user ? askAndRevoke : null),
-        ids.length > found.length && h('button', { type: 'button', onclick: more, 'data-focus': 'more' }, 'Show more'),
-      );
-    }
-    for (const [at, cell] of rows.querySelectorAll('[data-title="Time left"]').entries()) {
-      replace(cell, duration(Number(alive[at].TTL ?? 0)));
-    }
-  };
-  /** @param {unknown} error */
-  const fail = (error) => {
-    if (!(error instanceof Refused && error.isDenied)) {
-      age.hasChildNodes() || replace(sum);
-      const alert = problem(error);
-      return alert.textContent === failure.textContent || replace(failure, alert);
-    }
-    const why = isOne
-      ? 'This lease has keys that you may not read.'
-      : 'Some leases have keys that you may not read, so there is no list. The page of a key leads to its lease.';
-    drawn = '';
-    replace(rows);
-    replace(age);
-    sum.textContent?.startsWith(why) || replace(sum, why, ' ', h('a', { href: '#/keys' }, 'Go to your keys'));
-  };
-  const refresh = () => load().then(() => replace(failure), fail);
-  await refresh();
-  repeat(PAUSE, signal, throttled(0, signal, refresh));
+  await poll.first;
 }
 
 /**
@@ -116,7 +117,7 @@ async function all(signal) {
 const look = (ID, signal) => call('lease/timetolive', { ID, keys: true }, signal);
 
 /**
- * Adds to each lease its first keys, each with its place in the queue of a lock or an election.
+ * Adds to each lease its first keys. Keys in the queue of a lock or an election come first, each with its place.
  * @param {Lease[]} leases
  * @param {number} most keys of each lease
  * @param {AbortSignal} signal
@@ -125,12 +126,9 @@ const look = (ID, signal) => call('lease/timetolive', { ID, keys: true }, signal
 function withKeys(leases, most, signal) {
   /** @type {Map<string, Promise<string | undefined>>} */
   const firsts = new Map();
+  // The user may be allowed to read only its own key of the queue.
   const firstOf = /** @param {Uint8Array} prefix */ (prefix) =>
-    readQueue(prefix, 1, signal).then(
-      ({ kvs }) => kvs[0]?.key,
-      // The user may be allowed to read only its own key of the queue.
-      () => undefined,
-    );
+    readQueue(prefix, 1, signal, false).then(({ kvs }) => kvs[0]?.key, ignoreDenial);
   const held = /** @param {string} key @param {string} lease @returns {Promise<Held>} */ async (key, lease) => {
     const prefix = queueOf({ key, lease });
     const queue = prefix ? toBase64(prefix) : '';
@@ -140,7 +138,10 @@ function withKeys(leases, most, signal) {
   };
   const row = /** @param {Lease} lease */ async (lease) => {
     const keys = (lease.keys ?? []).map(atob).sort().map(btoa);
-    const shown = await Promise.all(keys.slice(0, most).map((key) => held(key, lease.ID)));
+    const { queued = [], plain = [] } = Object.groupBy(keys, (key) =>
+      queueOf({ key, lease: lease.ID }) ? 'queued' : 'plain',
+    );
+    const shown = await Promise.all([...queued, ...plain].slice(0, most).map((key) => held(key, lease.ID)));
     return { lease: { ...lease, keys }, shown };
   };
   return Promise.all(leases.map(row));
@@ -157,36 +158,41 @@ function loss({ lease: { keys = [] }, shown }) {
   const line = /** @param {Held} held */ ({ key, place }) =>
     short(show(fromBase64(key))) + (place ? ` (${placeText(place)})` : '');
   const lines = [...shown.slice(0, KEYS).map(line), ...(keys.length > KEYS ? ['…'] : [])];
-  return keys.length
-    ? `${counted(keys.length, 'key')} will be deleted with it:\n${lines.join('\n')}`
-    : 'It has no keys.';
+  const text = `${counted(keys.length, 'key')} will be deleted with it:\n${lines.join('\n')}`;
+  return [h('p', { class: 'key' }, keys.length ? text : 'It has no keys.')];
 }
 
 /**
- * Revokes a lease, unless it has got keys that the user has not seen. The API has no conditional revocation, so a key
- * can still arrive between the check and the call.
- * @param {Lease} seen
+ * Checks whether a revocation would now do more harm than the user has seen.
+ * @param {Row} seen
  * @param {AbortSignal} signal
  */
-async function revoke(seen, signal) {
-  const now = await look(seen.ID, signal);
-  const known = new Set(seen.keys);
-  if (now.TTL === '-1') {
-    throw new Error('The lease has already ended.');
+async function conflict(seen, signal) {
+  const lease = await look(seen.lease.ID, signal);
+  if (lease.TTL === '-1') {
+    throw new Impossible('The lease has already ended.');
   }
-  if (now.keys?.some((key) => !known.has(key))) {
-    throw new Error('The lease got new keys meanwhile, so it was not revoked.');
+  const [present] = await withKeys([lease], Math.max(seen.shown.length, KEYS), signal);
+  const known = new Set(seen.lease.keys);
+  const held = /** @param {Row} row */ ({ shown }) => shown.flatMap(({ key, place }) => (place?.isFirst ? key : []));
+  const added = (lease.keys ?? []).filter((key) => !known.has(key));
+  const won = held(present).filter((key) => !held(seen).includes(key));
+  if (added.length === 0 && won.length === 0) {
+    return undefined;
   }
-  await write('lease/revoke', { ID: seen.ID });
+  const what = added.length ? 'got new keys' : 'became the holder of a lock or the leader';
+  const names = (added.length ? added : won).map((key) => short(show(fromBase64(key))));
+  const parts = [h('p', { class: 'key' }, [...names.slice(0, KEYS), ...(names.length > KEYS ? ['…'] : [])].join('\n'))];
+  return { present, message: `The lease was not revoked, because it ${what} meanwhile:`, parts };
 }
 
 /**
  * The caller fills the cells for the time that is left.
  * @param {Row[]} rows
- * @param {(() => void) | null} moreKeys on the page of one lease
- * @param {((row: Row) => void) | null} revoke
+ * @param {((text: string) => Node) | null} moreKeys makes the button for more keys, on the page of one lease
+ * @param {(row: Row) => Node | false} revokeButton
  */
-function leaseTable(rows, moreKeys, revoke) {
+function leaseTable(rows, moreKeys, revokeButton) {
   const columns = [{ title: 'ID' }, { title: 'Time left' }, { title: 'Granted' }, { title: 'Keys' }];
   const cells = rows.map((row) => {
     const id = leaseId(row.lease.ID);
@@ -195,17 +201,17 @@ function leaseTable(rows, moreKeys, revoke) {
       null,
       duration(Number(row.lease.grantedTTL ?? 0)),
       row.shown.length ? keyList(row, moreKeys) : 'none',
-      revoke && h('button', { type: 'button', onclick: () => revoke(row), 'data-focus': id }, 'Revoke'),
+      revokeButton(row),
     ];
   });
   const action = /** @type {const} */ ({ title: '', kind: 'action' });
-  return table('Leases', revoke ? [...columns, action] : columns, cells);
+  return table('Leases', cells.some((row) => row.at(-1)) ? [...columns, action] : columns, cells);
 }
 
 /**
  * The first keys of a lease, and a way to the others. A lease can have more than a page can hold.
  * @param {Row} row
- * @param {(() => void) | null} moreKeys
+ * @param {((text: string) => Node) | null} moreKeys
  */
 function keyList({ lease, shown }, moreKeys) {
   const lines = shown.map(({ key, place }) => {
@@ -220,7 +226,7 @@ function keyList({ lease, shown }, moreKeys) {
   });
   const left = (lease.keys?.length ?? 0) - shown.length;
   const more = moreKeys
-    ? h('button', { type: 'button', onclick: moreKeys, 'data-focus': 'keys' }, `and ${left} more`)
+    ? moreKeys(`and ${left} more`)
     : h('a', { href: leaseLink(leaseId(lease.ID)) }, `and ${left} more`);
   return h('span', { class: 'list' }, ...lines, left > 0 && more);
 }

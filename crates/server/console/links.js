@@ -5,14 +5,23 @@ import { parse, show } from './bytes.js';
 /** @param {string} text */
 const encode = (text) => encodeURIComponent(text).replaceAll('%2F', '/');
 
+/**
+ * The address of a view of keys. It holds the separator, so that another browser shows the same folders.
+ * @param {string} view
+ * @param {Uint8Array} name
+ */
+const linkTo = (view, name) => withOptions(`#/${view}/${encode(show(name))}`, separatorOption(separatorText()));
+
 /** @param {Uint8Array} prefix */
-export const folderLink = (prefix) => `#/keys/${encode(show(prefix))}`;
+export const folderLink = (prefix) => linkTo('keys', prefix);
+
+export const allKeysLink = () => folderLink(new Uint8Array());
 
 /** @param {Uint8Array} key */
-export const keyLink = (key) => `#/key/${encode(show(key))}`;
+export const keyLink = (key) => linkTo('key', key);
 
 /** @param {Uint8Array} prefix what the new key's name begins with */
-export const newKeyLink = (prefix) => `#/new/${encode(show(prefix))}`;
+export const newKeyLink = (prefix) => linkTo('new', prefix);
 
 /** @param {string} id */
 export const leaseLink = (id) => `#/leases/${id}`;
@@ -36,7 +45,8 @@ export function withOptions(link, changes) {
  * Records options in the address of the open view, without a new entry in the browser's history.
  * @param {Options} changes
  */
-export const remember = (changes) => history.replaceState(history.state, '', withOptions(location.hash, changes));
+export const remember = (changes) =>
+  history.replaceState(history.state, '', withOptions(location.hash || '#/', changes));
 
 /**
  * How many pages of a list are shown. *Show more* adds a page.
@@ -62,8 +72,18 @@ export function readLink(hash) {
 /** The characters that can end the name of a folder. */
 export const SEPARATORS = ['/', ':', '.', '-', '_', '|'];
 
-/** The byte that does. The browser remembers it. */
-export const separator = () => (localStorage.getItem('separator') ?? '/').charCodeAt(0);
+/** The separator of the address in a view of keys. Other views link to keys with the separator that was chosen last. */
+function separatorText() {
+  const { view, options } = readLink(location.hash);
+  const chosen = ['keys', 'key', 'new'].includes(view) ? options.get('separator') : localStorage.getItem('separator');
+  return SEPARATORS.find((one) => one === chosen) ?? '/';
+}
+
+/** @param {string} character */
+const separatorOption = (character) => ({ separator: character !== '/' && character });
+
+/** The byte that ends the name of a folder. */
+export const separator = () => separatorText().charCodeAt(0);
 
 /**
  * The folder that a key or a prefix is in.
@@ -72,4 +92,8 @@ export const separator = () => (localStorage.getItem('separator') ?? '/').charCo
 export const folderOf = (name) => name.slice(0, name.lastIndexOf(separator()) + 1);
 
 /** @param {string} character */
-export const setSeparator = (character) => localStorage.setItem('separator', character);
+export function setSeparator(character) {
+  localStorage.setItem('separator', character);
+  remember(separatorOption(character));
+  window.dispatchEvent(new Event('separator'));
+}

@@ -1,7 +1,8 @@
 // The form to log in, and why a login cannot succeed while there is no leader.
 
-import { get, lastUser, logIn, repeat } from './api.js';
+import { get, lastUser, logIn } from './api.js';
 import { h, problem, replace } from './dom.js';
+import { Poll, whenChanged } from './poll.js';
 
 /** @typedef {import('./main.js').Session} Session */
 
@@ -66,16 +67,14 @@ export async function login(view, signal, { session, done, hasDraft }) {
     ),
   );
   name.focus();
-  // Screen readers announce each new element, so an unchanged text stays.
-  const warn = /** @param {string} text */ (text) => {
-    if (text !== cluster.textContent) {
-      replace(cluster, text !== '' && h('p', { class: 'emergency', role: 'alert' }, text));
-    }
+  const warn = whenChanged((/** @type {string} */ text) =>
+    replace(cluster, text !== '' && h('p', { class: 'emergency', role: 'alert' }, text)),
+  );
+  const draw = /** @param {Session} now */ (now) => {
+    session = now;
   };
-  warn(outage(session));
-  repeat(PAUSE, signal, async () => {
-    warn(await get('/api/session', signal).then(outage, (error) => error.message));
-  });
+  const poll = new Poll({ signal, pause: PAUSE, read: (signal) => get('/api/session', signal), draw });
+  poll.onAge(signal, ({ whyOld }) => warn(whyOld || outage(session)));
 }
 
 /**

@@ -1,13 +1,16 @@
 // The first view: the cluster's members and events, this member's space, load and latencies.
 
-import { get, repeat } from './api.js';
+import { get } from './api.js';
 import { visible } from './bytes.js';
 import { Chart } from './chart.js';
-import { archiveCard, eventTable, memberDetails, memberTable, replicaCard, slowTable } from './cluster.js';
-import { h, replace, svg } from './dom.js';
+import { archiveFacts, eventTable, memberDetails, memberTable, replicaTable, slowTable } from './cluster.js';
+import { card, h, replace, svg } from './dom.js';
 import { bytes, count, counted, millis, rate } from './format.js';
-import { onCluster } from './health.js';
-import { top } from './top.js';
+import { onCluster, pollHealth } from './health.js';
+import { largestCard } from './largest.js';
+import { remember } from './links.js';
+import { LIVE, Poll } from './poll.js';
+import { busiestCards } from './top.js';
 
 /** @typedef {{ id: string, name: string }} Member */
 /** @typedef {Record<string, (number | null)[]> & { from: number, at: number[] }} Samples */
@@ -17,8 +20,9 @@ import { top } from './top.js';
  *   quota: number | null, members: Member[], samples: Samples }} Overview
  */
 
-const PAUSE = 5000;
 const KEPT = 360;
+/** A section of which fewer pixels are left on the screen is not the one that the user reads. */
+const SLIVER = 80;
 
 /** Each plot: its title, how its numbers look, its lines by the names of their samples. */
 const PLOTS = [
@@ -31,34 +35,20 @@ const PLOTS = [
 ];
 
 /**
+ * The address holds the options `section`, `details` and `sort`.
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
+ * @param {import('./main.js').Context} context
  */
-export async function overview(view, signal) {
+export async function overview(view, signal, { options }) {
   const facts = h('dl', { class: 'facts' });
-  const [members, details] = [1, 2].map(() => h('div', { class: 'members' }));
-  const more = h('details', { class: 'more' }, h('summary', {}, 'Addresses, memory and checks'), details);
-  const [replicas, archive, sizes] = [1, 2, 3].map(() => h('div', {}));
-  const [events, slow] = [1, 2].map(() => h('div', { class: 'changes', tabindex: 0 }));
-  onCluster(signal, (cluster) => {
-    replace(members, memberTable(cluster.members));
-    replace(details, memberDetails(cluster.members));
-    replace(replicas, replicaCard(cluster.replicas));
-    replace(archive, archiveCard(cluster.members));
-    replace(events, eventTable(cluster.events));
-    replace(slow, slowTable(cluster.slow));
-  });
-  const card = /** @param {string} title @param {HTMLElement} content */ (title, content) =>
-    h('section', { class: 'card' }, h('h2', {}, title), content);
-  const users = h('div', { class: 'view' });
   const [loadTitle, requestsTitle] = [1, 2].map(() => h('h2', {}));
   const charts = PLOTS.map(({ title, format }) => new Chart(title, format));
+  const plots = h('div', { class: 'charts' }, ...charts.map((chart) => chart.element));
   /** @type {Samples | undefined} */
   let samples;
-  const load = async () => {
-    const next = samples ? samples.from + samples.at.length : 0;
-    /** @type {Overview} */
-    const news = await get(`/api/overview?samples=${next}`, signal);
+  /** @param {Overview} news */
+  const draw = (news) => {
     for (const member of news.members) {
       member.name = visible(member.name);
     }
@@ -75,27 +65,75 @@ export async function overview(view, signal) {
       );
     }
   };
-  await load();
+  const read = /** @param {AbortSignal} signal */ (signal) =>
+    get(`/api/overview?samples=${samples ? samples.from + samples.at.length : 0}`, signal);
+  const poll = new Poll({ signal, pause: LIVE, read, draw });
+  const cluster = clusterCards(options, signal);
+  const [largest, busiest] = [largestCard(signal), busiestCards(options, signal)];
+  const group = /** @param {...Node} parts */ (...parts) => h('div', { class: 'view' }, ...parts);
+  const [prefixes, users, clients] = busiest.cards;
+  const sections = {
+    members: cluster.members,
+    events: cluster.events,
+    load: group(h('div', { class: 'age' }, loadTitle, poll.label(plots, { isQuiet: true })), plots),
+    cluster: group(h('h2', {}, 'Cluster'), cluster.replicas, cluster.archive, largest.element),
+    requests: group(requestsTitle, cluster.slow),
+    prefixes,
+    users,
+    clients,
+  };
+  await poll.first;
   view.append(
     h('h1', { class: 'hidden' }, 'Overview'),
-    facts,
-    card('Members', h('div', {}, members, more)),
-    card('Events', events),
-    loadTitle,
-    h('div', { class: 'charts' }, ...charts.map((chart) => chart.element)),
-    h('h2', {}, 'Cluster'),
-    replicas,
-    archive,
-    sizes,
-    requestsTitle,
-    card('Slow requests', slow),
-    users,
+    h('div', { class: 'numbers' }, poll.label(facts, { isQuiet: true }), facts),
+    ...Object.values(sections),
   );
-  const showUsers = await top(sizes, users, signal);
-  repeat(PAUSE, signal, async () => {
-    // The line of the cluster's health tells if the member does not answer.
-    await Promise.all([load(), showUsers()]).catch(() => {});
+  const isScrolled = options.has('section') || history.state?.scroll;
+  await Promise.all([largest.first, busiest.first, isScrolled && pollHealth().first]);
+  const rememberSection = () => {
+    const first = Object.entries(sections).find(([, element]) => element.getBoundingClientRect().bottom > SLIVER);
+    remember({ section: facts.getBoundingClientRect().bottom <= SLIVER && (first?.[0] ?? '') });
+  };
+  document.addEventListener('scrollend', rememberSection, { signal });
+  return Object.entries(sections).find(([name]) => name === options.get('section'))?.[1];
+}
+
+/**
+ * The cards whose content comes with the cluster's health.
+ * @param {URLSearchParams} options
+ * @param {AbortSignal} signal
+ */
+function clusterCards(options, signal) {
+  const [members, details] = [1, 2].map(() => h('div', { class: 'members' }));
+  const ontoggle = () => signal.aborted || remember({ details: more.open });
+  const summary = h('summary', {}, 'Addresses, memory and checks');
+  const more = h('details', { class: 'more', open: options.has('details'), ontoggle }, summary, details);
+  const [replicas, archive] = [1, 2].map(() => h('div', {}));
+  const [events, slow] = [1, 2].map(() => h('div', { class: 'changes', tabindex: 0 }));
+  const aged = /** @param {string} title @param {HTMLElement} content */ (title, content) =>
+    card(title, [pollHealth().label(content, { isQuiet: true, signal })], content);
+  const cards = {
+    members: aged('Members', h('div', {}, members, more)),
+    events: aged('Events', events),
+    replicas: aged('Read replicas', replicas),
+    archive: aged('Archive', archive),
+    slow: aged('Slow requests', slow),
+  };
+  const hideEmpty = () => {
+    cards.replicas.hidden = !replicas.hasChildNodes();
+    cards.archive.hidden = !archive.hasChildNodes();
+  };
+  hideEmpty();
+  onCluster(signal, (cluster) => {
+    replace(members, memberTable(cluster.members));
+    replace(details, memberDetails(cluster.members));
+    replace(replicas, replicaTable(cluster.replicas));
+    replace(archive, archiveFacts(cluster.members));
+    replace(events, eventTable(cluster.events));
+    replace(slow, slowTable(cluster.slow));
+    hideEmpty();
   });
+  return cards;
 }
 
 /**

@@ -41,6 +41,17 @@ export function mayWrite(grants, key) {
 }
 
 /**
+ * Whether all keys with a prefix may be read.
+ * @param {Grant[]} grants
+ * @param {Uint8Array} prefix
+ */
+export function mayRead(grants, prefix) {
+  const [start, end] = bounds({ key: toBase64(prefix), rangeEnd: toBase64(endOf(prefix)) });
+  const ranges = readable(grants, prefix).map(({ key, end }) => bounds({ key, rangeEnd: end }));
+  return ranges.at(-1)?.[1] === end && ranges.every(([from], at) => from === (ranges[at - 1]?.[1] ?? start));
+}
+
+/**
  * The parts of a prefix that may be read, in order and without overlaps.
  * @param {Grant[]} grants
  * @param {Uint8Array} prefix

@@ -6,6 +6,7 @@ import { h } from './dom.js';
 
 /** @typedef {Pick<import('./watch.js').KeyValue, 'key' | 'mod_revision'>} KeyValue */
 /** @typedef {{ label?: string, start?: string, isCut?: boolean } | null} Preview `start` is in base64 */
+/** @typedef {{ kv: KeyValue, isAsked: boolean, text?: string, cell?: HTMLElement }} Entry */
 
 /** The most keys that the server accepts in one request. */
 const BATCH = 200;
@@ -17,8 +18,8 @@ const versionOf = (kv) => `${kv.mod_revision} ${kv.key}`;
 
 /** The previews of one list. When the list is refreshed, only the values that have changed are read again. */
 export class Previews {
-  /** @type {Map<string, HTMLElement>} */
-  #cells = new Map();
+  /** @type {Map<string, Entry>} */
+  #entries = new Map();
 
   /**
    * Returns a table cell for each key, and fills the new cells in the background.
@@ -27,29 +28,38 @@ export class Previews {
    * @param {AbortSignal} signal
    */
   cells(kvs, signal) {
-    const old = this.#cells;
-    const cells = new Map(kvs.map((kv) => [kv, old.get(versionOf(kv)) ?? h('span', { class: 'key preview' })]));
-    this.#cells = new Map([...cells].map(([kv, cell]) => [versionOf(kv), cell]));
-    const missing = [...cells].filter(([kv]) => !old.has(versionOf(kv)));
-    // The list is useful without previews, so a failure only leaves the cells empty.
-    fill(missing, signal).catch(() => {});
-    return cells;
+    const entries = kvs.map((kv) => this.#entries.get(versionOf(kv)) ?? { kv, isAsked: false });
+    this.#entries = new Map(entries.map((entry) => [versionOf(entry.kv), entry]));
+    const missing = entries.filter((entry) => !entry.isAsked);
+    const cells = entries.map((entry) => {
+      entry.isAsked = true;
+      entry.cell = h('span', { class: 'key preview' }, entry.text);
+      return entry.cell;
+    });
+    // The list is useful without previews, so a failure only leaves the cells empty until the next refresh.
+    fill([...missing], signal).catch(() => {
+      for (const entry of missing) {
+        entry.isAsked = entry.text !== undefined;
+      }
+    });
+    return new Map(kvs.map((kv, at) => [kv, cells[at]]));
   }
 }
 
 /**
- * @param {[KeyValue, HTMLElement][]} cells
+ * @param {Entry[]} entries
  * @param {AbortSignal} signal
  */
-async function fill(cells, signal) {
-  while (cells.length > 0) {
-    const batch = cells.slice(0, BATCH).map(([kv]) => kv);
+async function fill(entries, signal) {
+  while (entries.length > 0) {
+    const batch = entries.slice(0, BATCH).map(({ kv }) => kv);
     const request = { keys: batch.map((kv) => kv.key), revisions: batch.map((kv) => Number(kv.mod_revision)) };
     /** @type {Preview[]} */
     const previews = await post('/api/previews', request, signal);
     // The server answers only for the first keys if their values are large.
-    for (const [at, [, cell]] of cells.splice(0, previews.length).entries()) {
-      cell.textContent = describe(previews[at]);
+    for (const [at, entry] of entries.splice(0, previews.length).entries()) {
+      entry.text = describe(previews[at]);
+      entry.cell?.replaceChildren(entry.text);
     }
   }
 }

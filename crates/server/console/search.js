@@ -5,6 +5,7 @@ import { fromBase64, show, toBase64 } from './bytes.js';
 import { h, table } from './dom.js';
 import { bytes, counted } from './format.js';
 import { keyLink } from './links.js';
+import { holderNotes } from './queue.js';
 
 /** @typedef {import('./permissions.js').Range} Range */
 
@@ -43,7 +44,16 @@ export async function search({ ranges, part = new Uint8Array(), deleted = false 
   const keys = counted(found.length, deleted ? 'deleted key' : 'key');
   return {
     sum: `${keys}${part.length ? ` with ${show(part)}` : ''}${hasMore ? ' so far' : ''}`,
-    parts: [deleted && (await compactionNote(ranges, signal)), rows.length > 0 && table('Found', columns, rows)],
+    parts: [
+      part.length > 0 && h('p', { class: 'sum' }, 'The search is case-sensitive.'),
+      ...(deleted
+        ? [await compactionNote(ranges, signal)]
+        : await holderNotes(
+            found.map(({ key }) => key),
+            signal,
+          )),
+      rows.length > 0 && table('Found', columns, rows),
+    ],
     more: hasMore && 'Search on',
   };
 }

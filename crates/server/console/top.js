@@ -1,27 +1,41 @@
-// Who uses the store: the largest key prefixes, and the busiest prefixes, users and clients of the last seconds.
+// Who uses this member: the busiest prefixes, users and clients of the last seconds.
 
-import { get, Refused } from './api.js';
+import { get, ignoreDenial } from './api.js';
 import { fromBase64, short, show, visible } from './bytes.js';
-import { h, replace, table } from './dom.js';
-import { ago, asOf, bytes, count, millis, rate } from './format.js';
-import { folderLink } from './links.js';
+import { card, h, replace, table } from './dom.js';
+import { ago, bytes, count, millis, rate } from './format.js';
+import { folderLink, remember } from './links.js';
+import { LIVE, Poll } from './poll.js';
 
 /** @typedef {'reads' | 'writes' | 'others' | 'events' | 'bytes' | 'timeUs'} Counter */
 /** @typedef {Record<Counter, number> & { name: string, countedMs: number, connections: number, watchers: number }} Row */
 /** @typedef {{ countedMs: number, prefixes: Row[], users: Row[], clients: Row[] }} Busiest */
-/** @typedef {{ prefix: string, isRest: boolean, bytes: number, liveBytes: number, keys: number }} Largest */
+/** @typedef {Omit<Row, 'countedMs'> & { requests: number }} Rates */
+/** @typedef {Exclude<keyof Rates, 'name'>} Measure */
 
 const SHOWN = 10;
-/** The clients with the most watchers or connections that are shown even if they are not among the busiest. */
-const HOLDERS = 3;
-/** The largest prefixes change slowly, and take the server more work. */
-const PAUSE = 60_000;
+/** For each of these measures, the rows with the most are shown even if they are not among the first. */
+const ALSO_BY = /** @type {const} */ (['requests', 'events', 'watchers', 'connections']);
+const ALSO_SHOWN = 3;
+
+/** @type {{ measure: Measure, title: string, format: (value: number) => string, isHeld?: boolean }[]} */
+const MEASURES = [
+  { measure: 'requests', title: 'Requests', format: rate },
+  { measure: 'reads', title: 'Reads', format: rate },
+  { measure: 'writes', title: 'Writes', format: rate },
+  { measure: 'others', title: 'Other', format: rate },
+  { measure: 'events', title: 'Events', format: rate },
+  { measure: 'bytes', title: 'Bytes', format: (value) => `${bytes(value)}/s` },
+  { measure: 'timeUs', title: 'Time', format: (value) => `${millis(value / 1000)}/s` },
+  { measure: 'connections', title: 'Connections', format: count, isHeld: true },
+  { measure: 'watchers', title: 'Watchers', format: count, isHeld: true },
+];
 
 /**
  * @param {string} name in base64
  * @param {string} none what an empty one is called
  */
-function prefix(name, none) {
+export function prefixLink(name, none) {
   const text = show(fromBase64(name));
   return h('a', { href: folderLink(fromBase64(name)), class: 'key', title: whole(text) }, short(text) || none);
 }
@@ -36,69 +50,57 @@ const whole = (text) => short(text) !== text && text;
 const user = (name) => h('span', { class: 'key', title: whole(visible(name)) }, short(visible(name)));
 
 /** @param {string} name in base64 */
-const requested = (name) => prefix(name, '(no common prefix)');
-
-const LARGEST = [
-  { title: 'Prefix' },
-  { title: 'All versions', kind: /** @type {const} */ ('number') },
-  { title: 'Latest versions', kind: /** @type {const} */ ('number') },
-  { title: 'Keys', kind: /** @type {const} */ ('number') },
-];
-
-/** @param {Largest[]} rows */
-function largest(rows) {
-  const name = /** @param {Largest} row */ (row) =>
-    row.isRest && row.prefix
-      ? h('span', {}, prefix(row.prefix, ''), ' (keys directly below)')
-      : prefix(row.prefix, '(keys without a separator)');
-  const cells = rows.map((row) => [name(row), bytes(row.bytes), bytes(row.liveBytes), count(row.keys)]);
-  return card('Largest prefixes', asOf(), table('Largest prefixes', LARGEST, cells));
-}
+const requested = (name) => prefixLink(name, '(no common prefix)');
 
 /**
- * The rates between two samples, highest first.
+ * The rates between two samples.
  * @param {Row[]} rows
  * @param {Row[]} before
  * @param {number} seconds
+ * @returns {Rates[]}
  */
 function rates(rows, before, seconds) {
   const known = new Map(before.map((row) => [row.name, row]));
-  const all = rows.map((row) => {
+  return rows.map((row) => {
     const last = known.get(row.name);
     // One that has been counted for a shorter time than before has begun again at zero.
     const old = last && last.countedMs <= row.countedMs ? last : undefined;
     const of = /** @param {Counter} key */ (key) => Math.max(row[key] - (old?.[key] ?? 0), 0) / seconds;
-    return { ...row, of, total: of('reads') + of('writes') + of('others') + of('events') };
+    const [reads, writes, others] = [of('reads'), of('writes'), of('others')];
+    const rest = { events: of('events'), bytes: of('bytes'), timeUs: of('timeUs') };
+    return { ...row, ...rest, reads, writes, others, requests: reads + writes + others };
   });
-  return all.sort((a, b) => b.total - a.total);
 }
 
 /**
- * @param {{ title: string, column: string, named: (name: string) => Node | string, areClients: boolean }} kind
- *   only clients hold connections and watchers
- * @param {ReturnType<typeof rates>} rows
- * @param {string} period
+ * Nothing if no row has any load.
+ * @param {(typeof KINDS)[number]} kind only clients hold connections and watchers
+ * @param {Rates[]} rows
+ * @param {string | null} wanted the measure to sort by
+ * @param {(measure: Measure) => void} sort
  */
-function busiest({ title, column, named, areClients }, rows, period) {
-  const most = /** @param {'total' | 'watchers' | 'connections'} key @param {number} length */ (key, length) =>
+function busiestTable({ title, column, named, areClients }, rows, wanted, sort) {
+  const measures = MEASURES.filter(({ isHeld }) => areClients || !isHeld);
+  const order = measures.find(({ measure }) => measure === wanted)?.measure ?? 'requests';
+  const most = /** @param {Measure} key @param {number} length */ (key, length) =>
     rows
       .filter((row) => row[key] > 0)
       .sort((a, b) => b[key] - a[key])
       .slice(0, length);
-  const shown = new Set([...most('total', SHOWN), ...most('watchers', HOLDERS), ...most('connections', HOLDERS)]);
-  const held = areClients ? ['Connections', 'Watchers'] : [];
-  const numbers = ['Total', 'Reads', 'Writes', 'Other', 'Events', 'Bytes', 'Time', ...held];
-  const columns = [{ title: column }, ...numbers.map((title) => ({ title, kind: /** @type {const} */ ('number') }))];
-  const cells = [...shown].map(({ name, total, of, connections, watchers }) => [
-    h('div', { class: 'wrap' }, named(name)),
-    ...[total, of('reads'), of('writes'), of('others'), of('events')].map(rate),
-    `${bytes(of('bytes'))}/s`,
-    `${millis(of('timeUs') / 1000)}/s`,
-    count(connections),
-    count(watchers),
-  ]);
-  const note = `${period}, sorted by the total. Other requests include lease renewals.`;
-  return cells.length > 0 && card(title, note, h('div', { class: 'loads' }, table(title, columns, cells)));
+  const shown = new Set([...most(order, SHOWN), ...ALSO_BY.flatMap((key) => most(key, ALSO_SHOWN))]);
+  const cells = [...shown]
+    .sort((a, b) => b[order] - a[order])
+    .map((row) => [
+      h('div', { class: 'wrap' }, named(row.name)),
+      ...measures.map(({ measure, format }) => format(row[measure])),
+    ]);
+  const columns = measures.map(({ measure, title }) => ({
+    title,
+    kind: /** @type {const} */ ('number'),
+    sort: () => sort(measure),
+    isSorted: measure === order,
+  }));
+  return cells.length > 0 && h('div', { class: 'loads' }, table(title, [{ title: column }, ...columns], cells));
 }
 
 const KINDS = /** @type {const} */ ([
@@ -108,52 +110,45 @@ const KINDS = /** @type {const} */ ([
 ]);
 
 /**
- * @param {string} title
- * @param {string} note
- * @param {Node} content
- */
-const card = (title, note, content) =>
-  h('section', { class: 'card' }, h('h2', {}, title), h('small', {}, note), content);
-
-/**
- * Shows the tables to users who may see them.
- * @param {HTMLElement} sizePlace for the largest prefixes, which are those of the cluster
- * @param {HTMLElement} loadPlace for the requests to this member
+ * The cards with the requests to this member. `first` resolves after their first reading.
+ * @param {URLSearchParams} options `sort` is the measure to sort by
  * @param {AbortSignal} signal
- * @returns {Promise<() => Promise<void>>} what brings them up to date
  */
-export async function top(sizePlace, loadPlace, signal) {
-  /** @type {Busiest | undefined} */
-  let before;
-  let measured = Number.NEGATIVE_INFINITY;
-  const load = async () => {
-    if (performance.now() - measured > PAUSE) {
-      /** @type {Largest[]} */
-      const sizes = await get('/api/usage', signal);
-      measured = performance.now();
-      replace(sizePlace, sizes.length > 0 && largest(sizes));
-    }
-    /** @type {Busiest} */
-    const now = await get('/api/top', signal);
-    // A member that has started anew counts from zero.
-    const old = before && before.countedMs < now.countedMs ? before : undefined;
-    const seconds = Math.max(now.countedMs - (old?.countedMs ?? 0), 1) / 1000;
-    before = now;
+export function busiestCards(options, signal) {
+  const contents = KINDS.map(() => h('div', {}));
+  let order = options.get('sort');
+  /** @type {{ now?: Busiest, old?: Busiest }} */
+  let samples = {};
+  const sort = /** @param {Measure} measure */ (measure) => {
+    order = measure;
+    remember({ sort: measure !== 'requests' && measure });
+    draw();
+  };
+  const draw = () => {
+    const { now, old } = samples;
+    const seconds = Math.max((now?.countedMs ?? 0) - (old?.countedMs ?? 0), 1) / 1000;
     const span = ago(Math.max(Math.round(seconds), 1) * 1000);
     const period = old ? `Averages of the last ${span}` : `Averages since this member started, ${span} ago`;
-    replace(
-      loadPlace,
-      ...KINDS.map((kind) => busiest(kind, rates(now[kind.list], old?.[kind.list] ?? [], seconds), period)),
-    );
+    for (const [at, kind] of KINDS.entries()) {
+      const rows = now && busiestTable(kind, rates(now[kind.list], old?.[kind.list] ?? [], seconds), order, sort);
+      const note = rows
+        ? h('small', {}, `${period}. Other requests include lease renewals.`)
+        : h('p', { class: 'sum' }, now ? 'There are none.' : 'Only administrators see them.');
+      replace(contents[at], note, rows);
+      cards[at].hidden = !rows && kind.list !== 'clients';
+    }
   };
-  const tryLoad = () =>
-    load().catch((error) => {
-      if (!(error instanceof Refused) || error.needsLogin) {
-        throw error;
-      }
-      // The last rates must not pass for current ones.
-      replace(loadPlace);
-    });
-  await tryLoad();
-  return tryLoad;
+  const poll = new Poll({
+    signal,
+    pause: LIVE,
+    read: (signal) => get('/api/top', signal).catch(ignoreDenial),
+    draw: (/** @type {Busiest | undefined} */ now) => {
+      const before = samples.now;
+      // A member that has started anew counts from zero.
+      samples = { now, old: now && before && before.countedMs < now.countedMs ? before : undefined };
+      draw();
+    },
+  });
+  const cards = KINDS.map(({ title }, at) => card(title, [poll.label(contents[at], { isQuiet: true })], contents[at]));
+  return { cards, first: poll.first };
 }

@@ -1,33 +1,28 @@
 // Users and roles. They are changed with etchctl.
 
-import { get, repeat } from './api.js';
+import { get } from './api.js';
 import { endOf, equal, fromBase64, NO_END, show, visible } from './bytes.js';
-import { h, problem, replace, table } from './dom.js';
+import { h, replace, table } from './dom.js';
+import { LIVE, Poll, whenChanged } from './poll.js';
 
 /** @typedef {{ read: boolean, write: boolean, key: string, rangeEnd: string }} Grant */
 /** @typedef {{ users: { name: string, roles: string[], hasPassword: boolean }[], roles: { name: string, permissions: Grant[] }[] }} Users */
 
-/** Milliseconds between two polls. */
-const PAUSE = 5000;
-
 /**
  * @param {HTMLElement} view
  * @param {AbortSignal} signal
- * @param {{ session: import('./main.js').Session }} context
  */
-export async function users(view, signal, { session }) {
-  let drawn = '';
-  const load = async () => {
-    const answer = await get('/api/users', signal);
-    JSON.stringify(answer) === drawn || draw(view, answer, session);
-    drawn = JSON.stringify(answer);
-  };
-  await load();
-  const fail = /** @param {unknown} error */ (error) => {
-    drawn = '';
-    signal.aborted || replace(view, problem(error));
-  };
-  repeat(PAUSE, signal, () => load().catch(fail));
+export async function users(view, signal) {
+  const content = h('div', { class: 'view' });
+  const poll = new Poll({
+    signal,
+    pause: LIVE,
+    isReplicated: true,
+    read: (signal) => Promise.all([get('/api/users', signal), get('/api/session', signal)]),
+    draw: whenChanged(([answer, session]) => draw(content, answer, session)),
+  });
+  view.append(h('div', { class: 'age' }, h('h1', {}, 'Users and roles'), poll.label(content)), content);
+  await poll.first;
 }
 
 /**
@@ -47,7 +42,6 @@ function draw(view, { users, roles }, session) {
   ]);
   replace(
     view,
-    h('h1', {}, 'Users and roles'),
     !session.hasUsers &&
       h(
         'p',

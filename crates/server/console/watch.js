@@ -12,8 +12,8 @@ const UNAVAILABLE = 14;
 
 /**
  * Reports all changes from a revision on, until the signal. It goes on where it was after a lost connection, and rests
- * while the page is not seen.
- * @param {{ key: Uint8Array, end?: Uint8Array, from: number, withPrevious?: boolean }} range
+ * while the page is not seen. It reports an empty list when it has connected, and when it has lost its connection.
+ * @param {{ key: Uint8Array, end?: Uint8Array, from: number, withPrevious?: boolean }} range `from` is 0 for the next change
  * @param {AbortSignal} signal
  * @param {(changes: Change[]) => void} report
  * @returns {Promise<'compacted' | undefined>} whether changes were missed, as their history is gone
@@ -47,6 +47,9 @@ export async function watch({ key, end, from, withPrevious }, signal, report) {
         if (result.canceled) {
           throw new Refused(0, 0, result.cancel_reason ?? 'the watch has ended');
         }
+        if (result.created) {
+          report([]);
+        }
         if (result.events) {
           report(result.events);
           // The header names the newest revision of the store, which this watch may not have reached.
@@ -62,6 +65,7 @@ export async function watch({ key, end, from, withPrevious }, signal, report) {
       hidden.abort();
     }
     if (!signal.aborted && !document.hidden) {
+      report([]);
       await pause(PAUSE);
     }
   }

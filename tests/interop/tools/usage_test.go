@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -189,9 +190,11 @@ func TestCountsByTheFlags(t *testing.T) {
 		defer got.Body.Close()
 		harness.Fine(t, json.NewDecoder(got.Body).Decode(answer))
 	}
-	var largest []struct {
-		Prefix []byte
-		Keys   uint64
+	var largest struct {
+		Levels [][]struct {
+			Prefix []byte
+			Keys   uint64
+		}
 	}
 	var busiest struct {
 		Prefixes []struct {
@@ -202,7 +205,7 @@ func TestCountsByTheFlags(t *testing.T) {
 	ask("/api/usage", &largest)
 	ask("/api/top", &busiest)
 	keys, writes := map[string]uint64{}, map[string]uint64{}
-	for _, row := range largest {
+	for _, row := range slices.Concat(largest.Levels...) {
 		keys[string(row.Prefix)] = row.Keys
 	}
 	for _, row := range busiest.Prefixes {

@@ -59,7 +59,7 @@ pub async fn answer(
         }
         "/api/cluster" => json(&cluster(console, net, &claim).await),
         "/api/users" => json(&users(&net.member.auth.view(), &claim)),
-        "/api/usage" => top::largest(net, &claim).await.and_then(|rows| json(&rows)),
+        "/api/usage" => top::largest(net, &claim).await.and_then(|largest| json(&largest)),
         "/api/top" => match net.frontend().require_admin(&claim) {
             Ok(()) => json(&top::busiest(net)),
             Err(error) => Err(error.into()),
@@ -145,8 +145,11 @@ struct Problem {
 }
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Cluster {
     healthy: bool,
+    /// Whether this member has a leader. Without a leader, its data may be out of date.
+    has_leader: bool,
     /// Problems and warnings, most severe first. If a member does not work, a summary comes first.
     problems: Vec<Problem>,
     notes: Vec<Problem>,
@@ -192,6 +195,7 @@ async fn cluster(console: &Console, net: &NetThreadState, claim: &Claim) -> Clus
     };
     Cluster {
         healthy: judgment.is_healthy(),
+        has_leader: net.member.view.leader() != 0,
         problems: shown(false),
         notes: shown(true),
         members,
@@ -214,6 +218,7 @@ struct Overview {
     keys: u64,
     leases: usize,
     watchers: i64,
+    /// The connections to the client ports, which do not include those of browsers to the console.
     connections: usize,
     size: u64,
     in_use: u64,
@@ -271,7 +276,7 @@ fn overview(history: &History, net: &NetThreadState, samples: usize) -> Overview
         keys: member.store.usage(&KeyRange::All).keys,
         leases: member.lessor.len(),
         watchers: member.hub.counters().watchers.load(Ordering::Relaxed),
-        connections: net.shared.clients.connections(),
+        connections: net.shared.usage.traffic.holders.connections(),
         size,
         in_use,
         quota: u64::try_from(net.shared.quota()).ok(),

@@ -46,6 +46,16 @@ impl Inner {
         self.events.insert(place, Event { at, text });
         self.events.truncate(MAX_EVENTS);
     }
+
+    /// Replaces the IDs of members with their names. A member can connect and lead before it has published its name.
+    fn name_members(&mut self, view: &View) {
+        for (id, (name, _)) in &view.members {
+            let id = format!("{id:x}");
+            for event in &mut self.events {
+                event.text = event.text.replace(&id, name);
+            }
+        }
+    }
 }
 
 impl Events {
@@ -91,6 +101,9 @@ impl Events {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let now = View::of(shared);
                 now.changes(&before).into_iter().for_each(|text| self.lock().add(unix_ms(), text));
+                if now.members != before.members {
+                    self.lock().name_members(&now);
+                }
                 if !now.connected.is_subset(&before.connected) {
                     connected.notify_one();
                 }
@@ -208,6 +221,24 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leader_gets_its_name_when_it_has_published_the_name() {
+        const ID: u64 = 0x4e07_46c5_bf53_873a;
+        let view = |leader, members: &[(u64, &str)]| View {
+            has_joined: false,
+            leader,
+            members: members.iter().map(|&(id, name)| (id, (name.to_owned(), false))).collect(),
+            connected: BTreeSet::new(),
+            alarms: Vec::new(),
+        };
+        let mut inner = Inner::default();
+        for text in view(Some((ID, 2)), &[]).changes(&view(None, &[])) {
+            inner.add(0, text);
+        }
+        inner.name_members(&view(None, &[(ID, "m1")]));
+        assert_eq!(inner.events[0].text, "m1 is the leader in term 2.");
+    }
 
     #[test]
     fn a_member_that_joins_does_not_report_the_past() {

@@ -23,8 +23,7 @@ use etch_transcode::origin::Hosts;
 use etch_transcode::{JsonHandler, PREFIX};
 use futures_util::future::join;
 use http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, REFRESH,
-    X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
@@ -92,17 +91,25 @@ pub async fn respond(
     response
 }
 
-/// The page that a console port shows while no member runs, with the reason `why`. The browser
-/// reloads the page, so the console appears once the member serves clients.
-pub fn waiting_page(why: &str) -> Response<Bytes> {
-    let text = format!(
-        "The console of this member is not available at present.\n\n\
-         The reason: {why}.\n\n\
-         This page reloads every 3 seconds. To see all members, open the console of another member,\n\
-         or run `etchctl cluster status`."
-    );
-    let mut response = error(StatusCode::SERVICE_UNAVAILABLE, &text);
-    response.headers_mut().insert(REFRESH, HeaderValue::from_static("3"));
+/// Answers a request on a console port while no member runs, for the reason `why`. The page's files are served, so
+/// that the page can show the reason, and can open its view as soon as the member serves clients.
+pub fn waiting_page(head: &Parts, why: &str) -> Response<Bytes> {
+    let mut response = match files::find(head.uri.path()) {
+        Some(file) => file.response(&head.headers),
+        None => {
+            let text = format!(
+                "The console of this member is not available at present.\n\n\
+                 The reason: {why}.\n\n\
+                 To see all members, open the console of another member, or run `etchctl cluster status`."
+            );
+            error(StatusCode::SERVICE_UNAVAILABLE, &text)
+        }
+    };
+    // A browser shows the page in spite of this status, and a load balancer chooses another member.
+    if head.uri.path() == "/" {
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    }
+    protect(response.headers_mut());
     response
 }
 

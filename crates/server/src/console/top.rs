@@ -15,38 +15,68 @@ use crate::services::usage::{self, ms_since};
 use crate::usage::load::{Load, Names};
 use crate::usage::traffic::address_text;
 
-/// The number of rows in the table of the largest prefixes.
+/// The number of prefixes of each depth in the table of the largest prefixes.
 const ROWS: u32 = 10;
+/// The deepest level of that table. Each level costs a scan.
+const MAX_DEPTH: usize = 4;
+
+/// The largest prefixes of each depth. A single depth would hide a prefix that consists of many small groups, such as
+/// `sessions/` with the keys `sessions/ID/data`.
+#[derive(Default, Serialize)]
+pub struct Largest {
+    /// The largest prefixes of depth 1, of depth 2, and so on.
+    levels: Vec<Vec<Group>>,
+    /// The keys that are in no prefix of the first level.
+    others: Space,
+    total: Space,
+}
 
 /// A prefix and the space that its keys use.
 #[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Largest {
-    /// The key prefix in base64.
+struct Group {
+    /// The key prefix in base64. It is empty for the keys without a separator.
     prefix: String,
-    /// Whether the row counts only the keys directly below the prefix.
-    is_rest: bool,
+    #[serde(flatten)]
+    space: Space,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Space {
     bytes: u64,
     live_bytes: u64,
     keys: u64,
 }
 
-/// The largest prefixes. The caller needs permission to read all keys.
-pub async fn largest(net: &Rc<NetThreadState>, claim: &Claim) -> Result<Vec<Largest>, Status> {
-    let levels = usage::own_levels(&net.shared.usage.traffic);
-    let request = pb::UsageRequest { limit: ROWS, ..pb::UsageRequest::default() };
-    let response = usage::measure(net, claim, request, levels).await?;
-    let row = |group: pb::KeyGroup| {
-        let pb::KeyUsage { keys, live_bytes, bytes, .. } = group.usage.unwrap_or_default();
-        Largest {
-            prefix: STANDARD.encode(&group.prefix),
-            is_rest: group.is_rest,
-            bytes,
-            live_bytes,
-            keys,
+impl Space {
+    fn of(usage: Option<pb::KeyUsage>) -> Self {
+        let pb::KeyUsage { keys, live_bytes, bytes, .. } = usage.unwrap_or_default();
+        Self { bytes, live_bytes, keys }
+    }
+}
+
+/// The largest prefixes, down to `--usage-depth`. The caller needs permission to read all keys.
+pub async fn largest(net: &Rc<NetThreadState>, claim: &Claim) -> Result<Largest, Status> {
+    let own = usage::own_levels(&net.shared.usage.traffic);
+    let mut largest = Largest::default();
+    for depth in 1..=own.depth.min(MAX_DEPTH) {
+        let mut levels = own.clone();
+        levels.depth = depth;
+        let request = pb::UsageRequest { limit: ROWS, ..pb::UsageRequest::default() };
+        let response = usage::measure(net, claim, request, levels).await?;
+        if depth == 1 {
+            largest.others = Space::of(response.others);
+            largest.total = Space::of(response.total);
         }
-    };
-    Ok(response.groups.into_iter().map(row).collect())
+        // Keys with fewer levels are counted in the level above.
+        let groups = response.groups.into_iter().filter(|group| depth == 1 || !group.is_rest);
+        let row = |group: pb::KeyGroup| Group {
+            prefix: STANDARD.encode(&group.prefix),
+            space: Space::of(group.usage),
+        };
+        largest.levels.push(groups.map(row).collect());
+    }
+    Ok(largest)
 }
 
 /// The traffic counts of this member since its start, for the console's tables of the busiest prefixes, users and

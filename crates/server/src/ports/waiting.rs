@@ -151,7 +151,7 @@ impl Refuser {
             }
             Pages::Client => self.client_page(&head),
             Pages::Metrics => self.probe_page(&head),
-            Pages::Console => Some(console::waiting_page(&self.why())),
+            Pages::Console => Some(console::waiting_page(&head, &self.why())),
             Pages::None => None,
         };
         // Never answer 403 or 410: an etcd peer would conclude that it was removed, and stop.

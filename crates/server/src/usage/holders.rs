@@ -54,6 +54,11 @@ impl Holders {
         })
     }
 
+    /// Returns the number of connections to the client ports.
+    pub fn connections(&self) -> usize {
+        self.list().iter().filter(|(_, holder)| holder.is_connection).count()
+    }
+
     /// Adds a call that has `count` watchers.
     pub fn add_watchers(&self, who: ClientIdentity<'_>, count: usize) -> Holding {
         let user = who.user.map_or_else(OnceLock::new, |user| OnceLock::from(Arc::from(user)));
