@@ -41,8 +41,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 /// that has answered with another ID, until that endpoint is repaired. The ID then changes only for a
 /// restore:
 ///
-/// - An endpoint that has answered with the old ID has the new ID.
-/// - More than half of the endpoints have the new ID.
+/// - An endpoint that has answered for the client's cluster has the new ID.
+/// - More than half of the endpoints have the new ID, or all other endpoints are silent for 3 s. In the
+///   second case, the client returns to the old ID if more than half of the endpoints give it again.
 /// - The new revision is above 1,000,000, and above each revision that the client has seen. The restores
 ///   in etch's manual raise the revision that far. Otherwise calls fail until the program restarts.
 ///

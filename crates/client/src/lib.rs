@@ -89,6 +89,8 @@ pub use crate::bytes::IntoBytes;
 pub use ::bytes::Bytes;
 pub use auth::{KeySpan, PermissionType};
 pub use call::CallOptions;
+#[doc(hidden)]
+pub use call::cluster_id::is_raised_revision;
 pub use client::Client;
 pub use config::{Config, Pem, Tls};
 pub use error::{Error, EtcdError, Refusal, Result};

@@ -1,8 +1,9 @@
 package api
 
-// The gRPC proxy when a wiped member starts an empty cluster at its old address.
+// The gRPC proxy when another cluster answers at an old address, after a wipe or a restore.
 
 import (
+	"fmt"
 	"strings"
 	"syscall"
 	"testing"
@@ -15,7 +16,7 @@ import (
 // With authentication, the members refuse to tell the proxy their status, while the empty cluster tells it.
 func TestGrpcProxyUsesNoMemberOfAnotherCluster(t *testing.T) {
 	t.Parallel()
-	const outvoted = "but most endpoints gave the ID"
+	const outvoted = "but the proxy serves cluster"
 	c := harness.RunCluster(t, []string{"etch", "etch", "etch"})
 	harness.OK[*clientv3.PutResponse](t)(c.Client(t).Put(harness.Timeout(), "k", "v"))
 	c.EnableAuth(t, "secret")
@@ -67,4 +68,39 @@ func TestGrpcProxyUsesNoMemberOfAnotherCluster(t *testing.T) {
 		return err
 	})
 	running.Await(t, `"no connection to an endpoint","address":"`+c.Endpoints()[2]+`","error":"the member belongs`)
+}
+
+func TestGrpcProxyFollowsARestoreOnFewerMachines(t *testing.T) {
+	t.Parallel()
+	c := harness.RunCluster(t, []string{"etch", "etch", "etch"})
+	harness.PutAll(t, c.Client(t), "k=saved")
+	snapshot := harness.SavedSnapshot(t, c.ClientOf(t, c.Endpoints()[0]))
+	proxy := harness.StartGrpcProxy(t, "--threads=1", "--endpoints", strings.Join(c.Endpoints(), ","))
+	for _, endpoint := range c.Endpoints() {
+		proxy.Await(t, `"connected with an endpoint","address":"`+endpoint)
+	}
+	client := proxy.Client(t)
+	harness.PutAll(t, client, "later=only in the old cluster")
+	counts := func(what string, want int64) {
+		harness.Until(t, what, func() error {
+			got, err := client.Get(harness.Timeout(), "later")
+			if err == nil && got.Count != want {
+				return fmt.Errorf("an answer of cluster %x", got.Header.ClusterId)
+			}
+			return err
+		})
+	}
+
+	for _, member := range c.Members {
+		member.Stop(t, syscall.SIGKILL)
+	}
+	c.Token = "restored"
+	c.RestoreMember(t, 0, harness.AsEtcdutl(t), snapshot, "--initial-cluster="+c.Initial(0), "--bump-revision=1000000000", "--mark-compacted")
+	c.Configure(0, "new", []string{c.Initial(0)})
+	c.Members[0].Start(t)
+	counts("the proxy serves the restored member", 0)
+
+	c.Members[1].Launch(t)
+	c.Members[2].Launch(t)
+	counts("the proxy returns to the majority", 1)
 }

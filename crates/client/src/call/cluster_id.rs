@@ -6,9 +6,10 @@
 //!
 //! A confirmed ID changes only for a restore, which has three signs:
 //!
-//! - An endpoint that has answered with the old ID has the new ID. Any other endpoint may belong to a
-//!   foreign cluster.
-//! - A majority of the endpoints has the new ID.
+//! - An endpoint that has answered for the client's cluster has the new ID. Any other endpoint may belong
+//!   to a foreign cluster.
+//! - A majority of the endpoints has the new ID. After a restore on fewer machines, it is enough that all
+//!   other endpoints are silent. If a majority then returns with the old ID, the client returns to that ID.
 //! - The revision was raised. This sign also works if the client has only one endpoint.
 
 use std::collections::HashSet;
@@ -24,6 +25,13 @@ const ENDPOINTS_MAX: usize = 1024;
 /// A restored cluster has a higher revision than this. An empty cluster can soon pass the revision of a
 /// small cluster, because it also applies the writes whose responses the clients refuse.
 const RESTORED_REVISION_FLOOR: i64 = 1_000_000;
+
+/// Whether a cluster at `revision` was restored with a raised revision. `seen` is the highest revision of
+/// the cluster before it. The gRPC proxy shares this rule. It may change in any release.
+#[doc(hidden)]
+pub fn is_raised_revision(revision: i64, seen: i64) -> bool {
+    revision > seen.max(RESTORED_REVISION_FLOOR)
+}
 
 /// A period in which the cluster has one ID.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -46,6 +54,15 @@ impl Voters {
 /// The address of an endpoint, and the header of its response.
 pub(super) type Answer = (String, ResponseHeader);
 
+/// What a survey shows about the endpoints that have not answered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Others {
+    /// They were not asked, or may be about to reconnect.
+    Unknown,
+    /// They have had the time to reconnect and to answer.
+    Silent,
+}
+
 /// The cluster ID that a client expects. Receivers are woken only for the first ID, for a new epoch, and
 /// when the first endpoint becomes foreign.
 pub(crate) struct ClusterId {
@@ -60,12 +77,16 @@ struct State {
     id: u64,
     previous_id: u64,
     epoch: Epoch,
-    /// Whether a majority of the endpoints has given `id`.
+    /// Whether a majority of the endpoints has given `id`, or the client has followed a restore to `id`.
     is_confirmed: bool,
+    /// The ID that a restore on a minority of the endpoints has replaced, until a majority has given `id`.
+    displaced_id: Option<u64>,
     /// The highest revision in a response with `id`.
     revision: AtomicI64,
     /// The addresses that have answered with `id`. They may have left the client's list meanwhile.
     answered: HashSet<String>,
+    /// The addresses that have answered with the ID of an earlier epoch.
+    answered_earlier: HashSet<String>,
     /// The addresses whose latest answer had another ID.
     foreign: HashSet<String>,
 }
@@ -78,8 +99,9 @@ impl State {
     /// Records an answer. Returns whether its endpoint is the first to become foreign.
     fn record(&mut self, address: &str, header: &ResponseHeader, voters: &Voters) -> bool {
         let had_none = self.foreign.is_empty();
-        if self.answered.len() + self.foreign.len() >= ENDPOINTS_MAX {
+        if self.answered.len() + self.answered_earlier.len() + self.foreign.len() >= ENDPOINTS_MAX {
             self.answered.clear();
+            self.answered_earlier.clear();
             self.foreign.clear();
         }
         if header.cluster_id == self.id {
@@ -89,18 +111,48 @@ impl State {
         } else {
             self.foreign.insert(address.to_owned());
         }
-        self.is_confirmed |= voters.most(|address| self.answered.contains(address));
+        if voters.most(|address| self.answered.contains(address)) {
+            (self.is_confirmed, self.displaced_id) = (true, None);
+        }
         had_none && !self.foreign.is_empty()
     }
 
-    /// Returns the ID that replaces the current ID because of these answers.
+    fn is_raised(&self, header: &ResponseHeader) -> bool {
+        is_raised_revision(header.revision, self.revision.load(Ordering::Relaxed))
+    }
+
+    /// Returns the ID that replaces the current ID because a majority has given it in these answers.
     fn successor(&self, answers: &[Answer], voters: &Voters) -> Option<u64> {
         let with = |id: u64| answers.iter().filter(move |(_, header)| header.cluster_id == id);
         let mut ids = answers.iter().map(|(_, header)| header.cluster_id);
         let id = ids.find(|id| voters.most(|voter| with(*id).any(|(from, _)| from == voter)))?;
-        let floor = self.revision.load(Ordering::Relaxed).max(RESTORED_REVISION_FLOOR);
-        let is_raised = with(id).any(|(_, header)| header.revision > floor);
-        (id != self.id && (is_raised || !self.is_confirmed)).then_some(id)
+        let is_raised = with(id).any(|(_, header)| self.is_raised(header));
+        let has_returned = self.displaced_id == Some(id);
+        (id != self.id && (is_raised || has_returned || !self.is_confirmed)).then_some(id)
+    }
+
+    /// Returns the new ID if all these answers are from one restored cluster, and one is from a voter.
+    fn sole_restore(&self, answers: &[Answer], voters: &Voters) -> Option<u64> {
+        let id = answers.iter().find(|(from, _)| voters.addresses.contains(from))?.1.cluster_id;
+        let is_sole = answers.iter().all(|(_, header)| header.cluster_id == id);
+        let is_raised = answers.iter().any(|(_, header)| self.is_raised(header));
+        (id != self.id && is_sole && is_raised).then_some(id)
+    }
+
+    /// Begins the epoch of a new ID. `displaced_id` is set if only a minority has the new ID.
+    fn change_to(&mut self, id: u64, displaced_id: Option<u64>) {
+        tracing::warn!("the cluster ID is now {id:x}, not {:x}", self.id);
+        let mut answered_earlier = std::mem::take(&mut self.answered_earlier);
+        answered_earlier.extend(self.answered.drain());
+        *self = State {
+            id,
+            previous_id: self.id,
+            epoch: Epoch(self.epoch.0 + 1),
+            is_confirmed: true,
+            displaced_id,
+            answered_earlier,
+            ..State::default()
+        };
     }
 }
 
@@ -144,24 +196,32 @@ impl ClusterId {
     /// Whether another ID from the endpoint `address` is a reason to ask the other endpoints.
     pub(super) fn may_change_at(&self, address: &str) -> bool {
         let state = self.state.borrow();
-        !self.is_fixed && (!state.is_confirmed || state.answered.contains(address))
+        let is_known = state.answered.contains(address) || state.answered_earlier.contains(address);
+        !self.is_fixed && (!state.is_confirmed || is_known)
     }
 
     /// Records the answers to a survey of the endpoints, which may begin a new epoch.
-    pub(super) fn count(&self, answers: &[Answer], voters: &Voters) {
+    pub(super) fn count(&self, answers: &[Answer], voters: &Voters, others: Others) {
         self.state.send_if_modified(|state| {
-            let successor = state.successor(answers, voters);
-            if let Some(id) = successor {
-                tracing::warn!("the cluster ID is now {id:x}, not {:x}", state.id);
-                let epoch = Epoch(state.epoch.0 + 1);
-                *state = State { id, previous_id: state.id, epoch, ..State::default() };
+            let epoch = state.epoch;
+            if let Some(id) = state.successor(answers, voters) {
+                state.change_to(id, None);
+            } else if others == Others::Silent
+                && let Some(id) = state.sole_restore(answers, voters)
+            {
+                state.change_to(id, state.displaced_id.or(Some(state.id)));
             }
-            let mut must_wake = successor.is_some();
+            let mut must_wake = state.epoch != epoch;
             for (address, header) in answers {
                 must_wake |= state.record(address, header, voters);
             }
             must_wake
         });
+    }
+
+    /// Whether these answers begin a new epoch if the other endpoints stay silent.
+    pub(super) fn depends_on_silence(&self, answers: &[Answer], voters: &Voters) -> bool {
+        self.state.borrow().sole_restore(answers, voters).is_some()
     }
 
     /// Whether a stream that has met another cluster at `address` may continue at another endpoint.
@@ -175,6 +235,11 @@ impl ClusterId {
     /// Whether the endpoint `address` has answered with the current ID.
     pub fn has_answered(&self, address: &str) -> bool {
         self.state.borrow().answered.contains(address)
+    }
+
+    /// Whether the latest answer of the endpoint `address` had another ID.
+    pub(super) fn differs_at(&self, address: &str) -> bool {
+        self.state.borrow().foreign.contains(address)
     }
 
     /// Whether the latest answer of the endpoint `address` has contradicted a confirmed ID.
@@ -242,12 +307,50 @@ mod tests {
 
     fn changes(cluster: &ClusterId, answers: &[Answer], voters: &Voters) -> bool {
         let epoch = cluster.epoch();
-        cluster.count(answers, voters);
+        cluster.count(answers, voters, Others::Unknown);
+        cluster.check(epoch).is_err()
+    }
+
+    fn changes_in_silence(cluster: &ClusterId, answers: &[Answer]) -> bool {
+        let epoch = cluster.epoch();
+        cluster.count(answers, &voters("abc", 3), Others::Silent);
         cluster.check(epoch).is_err()
     }
 
     #[test]
-    fn a_confirmed_id_changes_only_for_a_majority_with_a_raised_revision() {
+    fn a_minority_changes_the_id_only_alone_and_with_a_raised_revision() {
+        let restored = || answers("a", 2, 3_000_000);
+        for (answers, is_restore) in [
+            (restored(), true),
+            (answers("a", 2, 2_000_000), false),
+            (answers("x", 2, 3_000_000), false),
+            ([restored(), answers("b", 1, 5)].concat(), false),
+            ([restored(), answers("b", 3, 1)].concat(), false),
+        ] {
+            let has_changed = changes_in_silence(&after("abc", 2_000_000), &answers);
+            assert_eq!(has_changed, is_restore, "{answers:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_displaced_majority_wins_again_at_a_lower_revision() {
+        let (cluster, all) = (after("abc", 5), voters("abc", 3));
+        assert!(changes_in_silence(&cluster, &answers("a", 2, 2_000_000)));
+        assert!(changes_in_silence(&cluster, &answers("a", 3, 3_000_000)), "a second restore");
+        assert!(cluster.may_change_at("b") && !cluster.may_change_at("x"));
+        assert!(!changes_in_silence(&cluster, &answers("b", 1, 5)), "one member is no majority");
+        assert!(!changes(&cluster, &answers("bc", 4, 1), &all), "an empty cluster");
+        assert!(changes(&cluster, &answers("bc", 1, 5), &all));
+
+        // The old members are stopped, and later join the restored cluster.
+        assert!(cluster.may_change_at("a"));
+        assert!(changes_in_silence(&cluster, &answers("a", 3, 3_000_000)));
+        assert!(!changes(&cluster, &answers("ab", 3, 3_000_000), &all));
+        assert!(!changes(&cluster, &answers("bc", 1, 5), &all));
+    }
+
+    #[test]
+    fn a_majority_changes_a_confirmed_id_only_with_a_raised_revision() {
         for (seen, from, revision, is_restore) in [
             (5, "ab", 1_000_001, true),
             (5, "ab", 1_000_000, false),
@@ -277,7 +380,7 @@ mod tests {
     fn the_only_endpoint_in_use_is_no_majority_of_three() {
         let cluster = after("a", 9);
         assert!(!changes(&cluster, &answers("b", 2, 1), &voters("b", 3)));
-        cluster.count(&answers("a", 1, 9), &voters("a", 3));
+        cluster.count(&answers("a", 1, 9), &voters("a", 3), Others::Unknown);
         assert!(!cluster.is_confirmed());
     }
 }

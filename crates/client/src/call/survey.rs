@@ -13,7 +13,7 @@ use http::uri::PathAndQuery;
 use pb::watch_request::RequestUnion;
 use tokio::time::{sleep, timeout};
 
-use super::cluster_id::{Answer, Voters};
+use super::cluster_id::{Answer, Others, Voters};
 use super::erased::Erased;
 use super::unary::Attempt;
 use super::{CallOptions, Core};
@@ -23,6 +23,9 @@ use crate::net::endpoint::Endpoint;
 
 /// How long an endpoint has to tell its cluster ID.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the other endpoints have to reconnect before the client follows a restore on a minority. It is
+/// longer than the longest pause between two attempts to connect.
+const RECONNECT_TIME: Duration = Duration::from_secs(3);
 /// The first and the longest pause between the surveys of a client whose ID is not confirmed.
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -38,16 +41,19 @@ impl Core {
 
     /// Asks an endpoint of another cluster for its ID again. Fails if the answer is still refused.
     pub(super) async fn recheck(&self, picked: &Picked) -> Result<()> {
-        let address = &picked.endpoint.address.text;
-        if !self.cluster.is_foreign(address) {
+        if !self.cluster.is_foreign(&picked.endpoint.address.text) {
             return Ok(());
         }
+        self.ask_again(picked).await
+    }
+
+    async fn ask_again(&self, picked: &Picked) -> Result<()> {
         let header = timeout(SURVEY_TIMEOUT, Box::pin(self.identify(picked))).await.ok().flatten();
-        self.check_cluster(header.as_ref(), address).await
+        self.check_cluster(header.as_ref(), &picked.endpoint.address.text).await
     }
 
     /// Spawns a task that rechecks the endpoints of another cluster, which get no calls that could show
-    /// their repair.
+    /// their repair. The task also follows a restore for which the calls' timeouts are too short.
     pub fn await_repairs(self: &Arc<Self>) {
         let core = Arc::downgrade(self);
         self.runtime.spawn(async move {
@@ -56,8 +62,11 @@ impl Core {
                 sleep(RECHECK_INTERVAL).await;
                 let Some(core) = core.upgrade().filter(|core| !core.is_closed()) else { return };
                 for endpoint in core.balancer.endpoints().iter() {
-                    if let Some(sender) = endpoint.sender() {
-                        let _ = core.recheck(&Picked { endpoint: endpoint.clone(), sender }).await;
+                    if core.cluster.differs_at(&endpoint.address.text)
+                        && let Some(sender) = endpoint.sender()
+                    {
+                        let _ =
+                            core.ask_again(&Picked { endpoint: endpoint.clone(), sender }).await;
                     }
                 }
             }
@@ -81,8 +90,20 @@ impl Core {
         let must_ask = |other: &str| other != address || header.revision == 0;
         let mut answers = Box::pin(self.survey(must_ask)).await;
         answers.push((address.to_owned(), *header));
-        self.cluster.count(&answers, &self.voters());
+        self.cluster.count(&answers, &self.voters(), Others::Unknown);
+        if self.cluster.depends_on_silence(&answers, &self.voters()) {
+            Box::pin(self.survey_after_reconnects()).await;
+        }
         accept()
+    }
+
+    /// Asks all endpoints once they have had the time to reconnect. After a network failure, the endpoint
+    /// that reconnects first must not count as the only one.
+    async fn survey_after_reconnects(&self) {
+        if timeout(RECONNECT_TIME, self.cluster.until_ended(self.cluster.epoch())).await.is_err() {
+            let answers = self.survey(|_| true).await;
+            self.cluster.count(&answers, &self.voters(), Others::Silent);
+        }
     }
 
     /// Whether a stream that has met another cluster at `address` may continue at another endpoint.
@@ -103,7 +124,7 @@ impl Core {
                     return;
                 }
                 let answers = core.survey(|address| !core.cluster.has_answered(address)).await;
-                core.cluster.count(&answers, &core.voters());
+                core.cluster.count(&answers, &core.voters(), Others::Unknown);
                 drop(core);
                 sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);

@@ -161,14 +161,29 @@ fn a_wiped_member_does_not_take_the_client_from_its_cluster() {
             member.stop().await;
         }
         assert!(members[0].is_refused_by(&client).await, "the other members are only down");
+    });
+}
 
-        // After a restore, most members have the new ID.
+#[test]
+fn a_client_follows_a_restore_on_fewer_machines_until_the_majority_returns() {
+    each(async |cluster| {
         let restored = Server::start_restored(cluster.kind, BUMP).await;
+        let (members, client) = with_three_members(&cluster).await;
+        members[2].stop().await;
         members[0].move_to(&restored).await;
-        assert!(members[0].is_refused_by(&client).await, "one member is no majority");
-        members[1].move_to(&restored).await;
-        until("the ID is taken", || async { !members[1].is_refused_by(&client).await }).await;
-        assert!(!members[0].is_refused_by(&client).await);
+        assert!(members[0].is_refused_by(&client).await, "an old member still answers");
+
+        let mut watch = client.watch("w").await.expect("a watch");
+        members[1].stop().await;
+        let count = async || client.get("a").await.map(|found| found.count);
+        until("the restore is followed", || async { count().await == Ok(0) }).await;
+        assert!(matches!(watch.next().await, Some(Err(Error::ClusterMismatch { .. }))));
+
+        members[1].move_to(&cluster).await;
+        assert!(members[1].is_refused_by(&client).await, "one member is no majority");
+        members[2].move_to(&cluster).await;
+        until("the majority wins", || async { count().await == Ok(1) }).await;
+        assert!(members[0].is_refused_by(&client).await);
     });
 }
 

@@ -1,9 +1,20 @@
 //! Which cluster the endpoints belong to. A member that was wiped can start an empty cluster at its old
 //! address, so the proxy uses no link whose cluster ID a majority of the endpoints contradicts.
+//!
+//! After a restore on fewer machines, no majority may ever answer again. So the proxy also follows a
+//! minority that has a raised revision, if all other endpoints are silent. A majority that returns wins again.
 
+use std::time::Duration;
+
+use etch_client::is_raised_revision;
 use etch_net::Address;
+use tokio::time::Instant;
 
 use super::{Link, Upstream};
+
+/// How long a restored minority must be the only cluster that answers. In this time, each other endpoint is
+/// dialed at least twice.
+const ALONE_TIME: Duration = Duration::from_secs(5);
 
 /// The cluster IDs of the endpoints.
 #[derive(Default)]
@@ -11,8 +22,19 @@ pub(super) struct ClusterIds {
     /// Each listed endpoint, and the ID that it has given last. The ID outlasts the link, because a
     /// contradicted link ends at once, and the members of a restored cluster return one by one.
     latest: Vec<(Address, Option<u64>)>,
-    /// The last ID that more than half of the endpoints have had.
+    /// The last ID that more than half of the endpoints have had, or that of a restored minority.
     agreed: Option<u64>,
+    /// The highest revision that a health check has found in the agreed cluster.
+    revision: i64,
+    alone: Option<Alone>,
+}
+
+/// A restored cluster that has given all the latest answers, without a long break.
+#[derive(Clone, Copy)]
+struct Alone {
+    id: u64,
+    first_answer: Instant,
+    last_answer: Instant,
 }
 
 impl ClusterIds {
@@ -22,31 +44,61 @@ impl ClusterIds {
         self.latest = addresses.map(|address| (address.clone(), known(address))).collect();
     }
 
-    /// Records the ID of an endpoint. Returns whether the majority has a new ID.
-    fn record(&mut self, address: &Address, id: u64) -> bool {
+    /// Records the answer of an endpoint. Returns whether the agreed ID has changed.
+    fn record(&mut self, address: &Address, id: u64, revision: i64, now: Instant) -> bool {
         if let Some((_, latest)) = self.latest.iter_mut().find(|(known, _)| known == address) {
             *latest = Some(id);
         }
+        let alone = self.alone.take();
+        if self.agreed == Some(id) {
+            self.revision = self.revision.max(revision);
+            return false;
+        }
         let count = self.latest.iter().filter(|(_, latest)| *latest == Some(id)).count();
-        2 * count > self.latest.len() && self.agreed.replace(id) != Some(id)
+        if 2 * count <= self.latest.len() {
+            if self.agreed.is_none() || !is_raised_revision(revision, self.revision) {
+                return false;
+            }
+            // After a break, the proxy's own network may have failed, and this endpoint is only the first to return.
+            let alone =
+                alone.filter(|alone| alone.id == id && now < alone.last_answer + ALONE_TIME);
+            let first_answer = alone.map_or(now, |alone| alone.first_answer);
+            if now < first_answer + ALONE_TIME {
+                self.alone = Some(Alone { id, first_answer, last_answer: now });
+                return false;
+            }
+            // The silent endpoints lose their votes, or the first one to return would be a majority.
+            for (_, latest) in &mut self.latest {
+                latest.take_if(|latest| *latest != id);
+            }
+        }
+        (self.agreed, self.revision) = (Some(id), revision);
+        true
     }
 }
 
 impl Upstream {
-    /// Records the cluster ID of a link. If a majority contradicts that ID, returns a message that says so.
-    pub(super) fn contradiction(&self, link: &Link) -> Option<String> {
-        let id = link.identity.get().cluster_id?;
-        let mut ids = self.cluster_ids.borrow_mut();
-        if ids.record(&link.address, id) {
+    /// Records the cluster ID of a link whose member has just answered.
+    pub(super) fn record_cluster(&self, link: &Link) {
+        let identity = link.identity.get();
+        let Some(id) = identity.cluster_id else { return };
+        let now = Instant::now();
+        if self.cluster_ids.borrow_mut().record(&link.address, id, identity.revision, now) {
             self.changed.notify_waiters();
         }
-        let agreed = ids.agreed.filter(|agreed| *agreed != id)?;
+    }
+
+    /// If the cluster ID of a link is not the agreed ID, returns a message that says so.
+    pub(super) fn contradiction(&self, link: &Link) -> Option<String> {
+        let id = link.identity.get().cluster_id?;
+        let agreed = self.cluster_ids.borrow().agreed.filter(|agreed| *agreed != id)?;
         Some(format!(
-            "the member belongs to cluster {id:x}, but most endpoints gave the ID {agreed:x}"
+            "the member belongs to cluster {id:x}, but the proxy serves cluster {agreed:x}. \
+             If you have restored the cluster, and this message goes on, restart the proxy"
         ))
     }
 
-    /// Completes when a majority contradicts the cluster ID of a link, with a message that says so.
+    /// Completes when the cluster ID of a link is not the agreed ID, with a message that says so.
     pub(super) async fn until_contradicted(&self, link: &Link) -> String {
         loop {
             if let Some(why) = self.contradiction(link) {
@@ -61,20 +113,52 @@ impl Upstream {
 mod tests {
     use super::*;
 
-    /// Returns the agreed ID after the endpoints, numbered from zero, have given these IDs.
-    fn agreed(listed: usize, answers: &[(usize, u64)]) -> Option<u64> {
+    const RAISED: i64 = 3_000_000;
+
+    /// Returns the agreed ID after these answers. Each has its second, the number of its endpoint, the ID
+    /// and the revision.
+    fn agreed_in_time(listed: usize, answers: &[(u64, usize, u64, i64)]) -> Option<u64> {
         let address = |n| Address::of_endpoint(&format!("127.0.0.1:{}", n + 1), false).unwrap();
         let addresses: Vec<Address> = (0..listed).map(address).collect();
-        let mut ids = ClusterIds::default();
-        for (endpoint, id) in answers {
+        let (mut ids, began) = (ClusterIds::default(), Instant::now());
+        for &(second, endpoint, id, revision) in answers {
             ids.set_endpoints(addresses.iter());
-            ids.record(&addresses[*endpoint], *id);
+            ids.record(&addresses[endpoint], id, revision, began + Duration::from_secs(second));
         }
         ids.agreed
     }
 
+    /// Returns the agreed ID after the endpoints, numbered from zero, have given these IDs.
+    fn agreed(listed: usize, answers: &[(usize, u64)]) -> Option<u64> {
+        let answers: Vec<_> = answers.iter().map(|&(endpoint, id)| (0, endpoint, id, 1)).collect();
+        agreed_in_time(listed, &answers)
+    }
+
     #[test]
-    fn only_a_majority_changes_the_agreed_id() {
+    fn a_minority_needs_a_raised_revision_and_silent_others() {
+        let after = |answers: &[(u64, usize, u64, i64)]| {
+            agreed_in_time(
+                3,
+                &[&[(0, 0, 7, 5), (0, 1, 7, 5), (0, 2, 7, 2_000_000)], answers].concat(),
+            )
+        };
+        let alone = |revision| [1, 4, 6].map(|second| (second, 0, 8, revision));
+        let [first, second, third] = alone(RAISED);
+        assert_eq!(after(&[first, second, third]), Some(8));
+        assert_eq!(after(&[first, second]), Some(7), "too early");
+        assert_eq!(after(&[first, third]), Some(7), "after a break");
+        assert_eq!(after(&[first, (2, 1, 7, 5), second, third]), Some(7));
+        assert_eq!(after(&alone(2_000_000)), Some(7));
+
+        let returned = [first, second, third, (7, 1, 7, 5), (8, 2, 7, 5)];
+        assert_eq!(after(&returned[..4]), Some(8), "one member is no majority");
+        assert_eq!(after(&returned), Some(7));
+        let again = [9, 12, 14].map(|second| (second, 0, 8, RAISED));
+        assert_eq!(after(&[&returned[..], &again].concat()), Some(8));
+    }
+
+    #[test]
+    fn a_majority_changes_the_agreed_id_at_any_revision() {
         assert_eq!(agreed(3, &[(0, 7), (0, 7), (1, 8)]), None);
         assert_eq!(agreed(3, &[(0, 7), (1, 8), (2, 8)]), Some(8));
         assert_eq!(agreed(3, &[(0, 7), (1, 7), (0, 8), (1, 9)]), Some(7));

@@ -50,6 +50,8 @@ pub(super) struct Identity {
     member: Member,
     /// The latest cluster ID, if a header has had one.
     pub(super) cluster_id: Option<u64>,
+    /// The latest revision, or 0 if no header has had one.
+    pub(super) revision: i64,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -80,7 +82,9 @@ impl Identity {
             same => same,
         };
         let cluster_id = Some(header.cluster_id).filter(|id| *id != 0).or(self.cluster_id);
-        Self { member, cluster_id }
+        // The member list has no revision.
+        let is_kept = header.revision == 0 && cluster_id == self.cluster_id;
+        Self { member, cluster_id, revision: if is_kept { self.revision } else { header.revision } }
     }
 }
 

@@ -169,6 +169,9 @@ impl Upstream {
                 checked = link.check() => checked,
                 () = self.until_bypassed(link), if silent_checks > 0 => return SILENT.to_owned(),
             };
+            if !matches!(checked, Err(Problem::Silent)) {
+                self.record_cluster(link);
+            }
             if let Some(why) = self.contradiction(link) {
                 return why;
             }
