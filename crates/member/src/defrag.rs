@@ -44,14 +44,9 @@ const IDLE_CHANGE_BYTES: u64 = 1 << 20;
 /// bytes. This is twice the step by which the file grows.
 const UNUSED_BYTES_MIN: u64 = 32 << 20;
 
-/// The error of a defragmentation that could not wait any longer for `what`.
-pub fn blocked_by(what: &str) -> io::Error {
-    let why = format!("cannot defragment yet: {what}. Try again later, or with a longer timeout");
-    io::Error::new(io::ErrorKind::ResourceBusy, why)
-}
-
 /// Shrinks the file, and erases the rows that were deleted up to the latest commit. `dir` is the
-/// file's directory. Waits for readers of those rows as long as `may_wait` returns true.
+/// file's directory. While it waits for readers of those rows, it polls `may_wait`,
+/// which returns false when the member stops.
 pub fn defragment(backend: &Bolt, dir: &Path, may_wait: impl Fn() -> bool) -> io::Result<()> {
     let mut erasure = backend.begin_erasure();
     // Wait before shrinking, because these readers also keep the file from shrinking.
@@ -68,9 +63,7 @@ pub fn defragment(backend: &Bolt, dir: &Path, may_wait: impl Fn() -> bool) -> io
 
 fn wait_for_readers(may_wait: impl Fn() -> bool) -> io::Result<()> {
     if !may_wait() {
-        return Err(blocked_by(
-            "a backup, a snapshot or another long read still uses the old pages",
-        ));
+        return Err(io::Error::new(io::ErrorKind::Interrupted, "the member is stopping"));
     }
     std::thread::sleep(WAIT_POLL_INTERVAL);
     Ok(())

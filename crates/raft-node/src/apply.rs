@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::output::{Note, Output};
 use crate::parts::FinishedJob;
 use crate::policy::apply_unsynced;
-use crate::tuning::JOB_BYTES_MAX;
+use crate::tuning::{HURRIED_PAUSE_MS, JOB_BYTES_MAX};
 use crate::view::Position;
 use crate::{Caller, Milestone};
 
@@ -99,7 +99,13 @@ impl<T: Caller> Node<T> {
     /// When the next step of a compaction is due, if one can be made.
     pub(crate) fn compaction_due(&self) -> Option<u64> {
         let may_step = self.applier.is_compacting() && !self.stopped && self.installing.is_none();
-        (may_step && !self.applier.is_stalled()).then_some(self.applier.compaction_due_ms())
+        (may_step && !self.applier.is_stalled()).then(|| {
+            // A hurried compaction skips the pause that it is in. A short pause remains, because a step that waits
+            // for a commit or for readers must not spin.
+            let is_hurried = self.state.store().is_compaction_hurried();
+            let skipped = self.config.compaction_pause_ms.saturating_sub(HURRIED_PAUSE_MS);
+            self.applier.compaction_due_ms().saturating_sub(if is_hurried { skipped } else { 0 })
+        })
     }
 
     /// Takes the replicated state back from the finished job, if there is such a job, and acts on

@@ -141,6 +141,9 @@ pub const LEASES_PER_BATCH_MAX: usize = 200;
 pub const LATE_RESULT_TIMEOUT_MS: u64 = 3_600_000;
 /// The maximum number of such callers.
 pub const LATE_CALLERS_MAX: usize = 4096;
+/// How long a hurried compaction pauses before it checks again for a commit or for the end of older reads.
+pub const HURRIED_PAUSE_MS: u64 = 2;
+
 /// How often unused tokens are removed, as in etcd.
 pub const TOKEN_POLL_INTERVAL_MS: u64 = 1000;
 /// A cluster version that was not applied is proposed again after this time.

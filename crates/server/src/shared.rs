@@ -13,7 +13,7 @@ use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_state::Reply;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::auth::Authenticator;
 use crate::health::Health;
@@ -25,6 +25,18 @@ use crate::traces::Tracer;
 use crate::usage::UsageTracker;
 use crate::vitals;
 use crate::watchdog::Watchdog;
+
+/// The requested defragmentations. One runs at a time, and serves all requests that came before its start.
+pub struct Defragmentations {
+    /// Runs the work on the file.
+    pub pool: BackgroundPool,
+    /// The number of requests so far.
+    pub requested: AtomicU64,
+    /// The number of the last request that was served. It is locked while a defragmentation runs.
+    pub served: tokio::sync::Mutex<u64>,
+    /// What the running defragmentation waits for. It is sent again at each poll of the wait.
+    pub waits_for: watch::Sender<&'static str>,
+}
 
 /// The limits and thresholds of requests, from the flags.
 #[derive(Clone, Debug)]
@@ -96,8 +108,8 @@ pub struct Shared {
     pub guard: Authenticator,
     /// Whether clients must show a certificate.
     pub needs_certificates: bool,
-    /// Runs defragmentations.
-    pub defragmenting: BackgroundPool,
+    /// The requested defragmentations.
+    pub defragmentations: Defragmentations,
     /// Runs the scans of `etchctl usage`, and the searches and decoding of the console.
     pub scans: BackgroundPool,
     /// The status of gRPC's health service.
@@ -150,7 +162,12 @@ impl Shared {
             header: HeaderTemplate::new(member.identity.cluster, member.identity.member),
             guard: Authenticator::new(config, log, threads)?,
             needs_certificates: tls::options(&config.client_tls, config)?.demands_certificates(),
-            defragmenting: pool("defragment"),
+            defragmentations: Defragmentations {
+                pool: pool("defragment"),
+                requested: AtomicU64::new(0),
+                served: tokio::sync::Mutex::new(0),
+                waits_for: watch::Sender::new(""),
+            },
             scans: pool("scan"),
             health: Health::new(config.feature_gates.enabled("StopGRPCServiceOnDefrag"), log),
             snapshots: Snapshots { reading, copying, copies: Arc::default() },

@@ -245,9 +245,10 @@ func TestRemovedValuesAreErasedByDefrag(t *testing.T) {
 	}
 }
 
-func TestDefragWaitsForACompaction(t *testing.T) {
+// TestDefragHurriesACompaction: with its pauses, this compaction would take hours.
+func TestDefragHurriesACompaction(t *testing.T) {
 	t.Parallel()
-	s, client := harness.Etch(t, "--bcrypt-cost=4", "--compaction-batch-limit=100", "--compaction-sleep-interval=100ms")
+	s, client := harness.Etch(t, "--bcrypt-cost=4", "--compaction-batch-limit=100", "--compaction-sleep-interval=1h")
 	writeMarked(t, client)
 	removeMarked(t, client)
 	harness.OK[*clientv3.DefragmentResponse](t)(client.Defragment(harness.Timeout(), s.OwnEndpoint()))
@@ -255,27 +256,29 @@ func TestDefragWaitsForACompaction(t *testing.T) {
 	demandClean(t, "the database", harness.DatabaseOf(s))
 }
 
-func TestDefragWaitsForABackup(t *testing.T) {
+func TestDefragWaitsForABackupAndOutlastsItsCaller(t *testing.T) {
 	t.Parallel()
 	s, client := harness.Etch(t, "--bcrypt-cost=4")
 	writeMarked(t, client)
 	finishDownload := harness.StallDownload(t, s)
 	removeMarked(t, client, clientv3.WithCompactPhysical())
-	short, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-	defer cancel()
-	if _, err := client.Defragment(short, s.OwnEndpoint()); err == nil {
-		t.Fatal("the defragmentation has not waited")
-	}
-	s.Says(t, "failed to defragment", "a backup, a snapshot or another long read")
-	done := make(chan error)
-	go func() {
-		_, err := client.Defragment(harness.Timeout(), s.OwnEndpoint())
-		done <- err
-	}()
+	harness.Until(t, "the caller learns what the defragmentation waits for", func() error {
+		short, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := client.Defragment(short, s.OwnEndpoint())
+		if err == nil {
+			t.Fatal("the defragmentation has not waited")
+		}
+		if strings.Contains(err.Error(), "a backup, a snapshot or another long read") {
+			return nil
+		}
+		return err
+	})
+	client.Close()
 	harness.MetricIs(t, s, "etcd_disk_defrag_inflight", "1")
-	harness.PutAll(t, client, "kept/0=written while defrag waits")
+	harness.PutAll(t, harness.NewClient(t, s), "kept/0=written while defrag waits")
 	harness.Fine(t, finishDownload())
-	harness.Fine(t, <-done)
+	s.Says(t, "finished defragment")
 	s.Stop(t, syscall.SIGKILL)
 	demandClean(t, "the database", harness.DatabaseOf(s))
 }

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`.
+//! `etcdserverpb.Maintenance`, except `Defragment` and `Snapshot`.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,13 +13,10 @@ use etch_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use etch_api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use etch_api::pb::membershippb::DowngradeInfoSetRequest;
 use etch_api::{Code, Error, Status};
-use etch_member::defrag::{self, WAIT_POLL_INTERVAL};
 use etch_member::inbox::{Command, answer_channel};
-use etch_member::{CALL, Member};
-use etch_os::{log_info, log_warn};
+use etch_os::log_info;
 use etch_raft_node::Initiator;
 use etch_raft_node::requests::{self, Claim};
-use etch_rpc::CallInfo;
 use etch_state::Reply;
 use etch_state::mvcc::DAMAGED;
 use etch_state::version::{ETCD, Version};
@@ -119,67 +116,6 @@ pub fn alarm_name(kind: i32) -> String {
 const TRANSFER_TOO_LONG: &str = "etcdserver: request timed out, leader transfer took too long";
 /// How often to poll whether a leadership transfer has finished.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A `Defragment` call stops waiting at most this long before its deadline, so that the client gets the reason.
-const REPLY_TIME: Duration = Duration::from_millis(500);
-
-/// `Defragment`: shrinks the database file, and erases the values that compactions have removed.
-pub async fn defragment(net: &Rc<NetThreadState>, info: &CallInfo) -> Result<Bytes, Status> {
-    let member = &net.member;
-    log_info!(member.log, "starting defragment");
-    let _not_serving = net.shared.health.defragment();
-    let may_wait = may_wait(member, info);
-    let done = async {
-        commit_deletes(member, &may_wait).await?;
-        let member = Arc::clone(member);
-        // Update the metrics inside the job, which keeps running if the call is canceled.
-        let job = move || {
-            let began = Instant::now();
-            let disk = &member.metrics.disk;
-            disk.defrag_inflight.add(1);
-            let done = defrag::defragment(&member.backend, &member.snap_dir, may_wait);
-            disk.defrag_inflight.add(-1);
-            disk.backend_defrag.observe(began.elapsed());
-            done
-        };
-        net.shared.defragmenting.run(job).await.flatten().map_err(|e| internal(&e))
-    };
-    if let Err(status) = done.await {
-        log_warn!(member.log, "failed to defragment", "error" => &*status.message);
-        return Err(status);
-    }
-    log_info!(member.log, "finished defragment");
-    Ok(Bytes::new())
-}
-
-/// Returns a function that tells whether the current call may still wait: its client has not given up, its deadline
-/// is not near, and the member does not stop.
-fn may_wait(member: &Member, info: &CallInfo) -> impl Fn() -> bool + Send + use<> {
-    let early = |at: Instant| at - REPLY_TIME.min(at.saturating_duration_since(Instant::now()) / 4);
-    let until = info.deadline().map(early);
-    let ended = CALL.with(Arc::clone);
-    let lifecycle = Arc::clone(&member.lifecycle);
-    move || {
-        until.is_none_or(|until| Instant::now() < until)
-            && !ended.is_set()
-            && !lifecycle.progress().is_ending()
-    }
-}
-
-/// Commits all pending deletes, including those of a running compaction, so that their pages are free.
-async fn commit_deletes(member: &Member, may_wait: impl Fn() -> bool) -> Result<(), Status> {
-    let compacted = member.store.compact_revision();
-    member.commit_everything().await?;
-    while !member.store.has_committed_compaction(compacted).map_err(|e| internal(&e))? {
-        if !may_wait() {
-            let what = format!("the compaction to revision {compacted} is still running");
-            return Err(internal(&defrag::blocked_by(&what)));
-        }
-        tokio::time::sleep(WAIT_POLL_INTERVAL).await;
-        member.commit_everything().await?;
-    }
-    Ok(())
-}
 
 /// `Hash`: of the whole database, after committing everything that is applied.
 pub async fn hash(net: &Rc<NetThreadState>) -> Result<Reply, Status> {

@@ -3,6 +3,7 @@
 
 pub mod auth;
 pub mod cluster;
+pub mod defragment;
 pub mod election;
 pub mod lease;
 pub mod lock;
@@ -398,7 +399,7 @@ async fn answer(
         Method::Hash => maintenance::hash(net).await?.into(),
         Method::HashKv => maintenance::hash_kv(net, message).await?.into(),
         Method::Downgrade => maintenance::downgrade(net, message).await?.into(),
-        Method::Defragment => maintenance::defragment(net, info).await?.into(),
+        Method::Defragment => defragment::defragment(net, info).await?.into(),
         Method::MoveLeader => maintenance::move_leader(net, message).await?.into(),
         Method::MemberList => cluster::list(net, claim, info, message).await?.into(),
         Method::MemberAdd => cluster::add(net, claim, message).await?.into(),

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 use etch_api::Error;
 use etch_disk::backend::Bucket;
@@ -177,6 +178,7 @@ impl Job {
     }
 
     fn step(&mut self, store: &Store, state: &mut State, limit: usize) -> io::Result<Step> {
+        state.pace.is_hurried = store.is_compaction_hurried();
         let Some(allowed) = state.pace.allowance(limit) else { return Ok(Step::Waits) };
         let done = match self.phase {
             Phase::Readers(_) if store.holds.try_raise_floor(self.at) => {
@@ -309,6 +311,17 @@ impl Job {
 }
 
 impl Store {
+    /// Makes the running compactions finish as fast as they can, because a caller waits for them. The next
+    /// compaction that is requested restores the usual pace.
+    pub fn hurry_compaction(&self) {
+        self.hurried.store(self.compact_revision(), Ordering::Relaxed);
+    }
+
+    /// Whether [`hurry_compaction`](Self::hurry_compaction) is in effect.
+    pub fn is_compaction_hurried(&self) -> bool {
+        self.hurried.load(Ordering::Relaxed) == self.compact_revision()
+    }
+
     /// Whether the deletes of the last compaction are committed. Until then a scan would hash changes that other
     /// members have dropped.
     fn has_dropped(&self, compacted: i64) -> io::Result<bool> {

@@ -17,6 +17,8 @@ const BATCH_BYTES: usize = 8 << 20;
 /// While this many deletes wait for a commit, a compaction does only the work needed to keep up
 /// with writes. Each delete may rewrite a leaf, and WAL syncs queue behind a large commit.
 const PENDING_DELETES_MAX: usize = 1000;
+/// Replaces [`PENDING_DELETES_MAX`] in a hurried compaction, whose duration would otherwise be that of its commits' syncs.
+const HURRIED_PENDING_DELETES_MAX: usize = 20_000;
 
 /// An amount of compaction work, or of writes, in rows and bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,6 +48,8 @@ pub(super) struct Pace {
     batch: Work,
     /// The number of the compaction's deletes that are not yet part of a database commit.
     pub pending_deletes: usize,
+    /// Whether a caller waits for the compaction, which then makes no pauses.
+    pub is_hurried: bool,
 }
 
 impl Pace {
@@ -87,11 +91,12 @@ impl Pace {
         if is_full {
             self.batch = Work::default();
         }
-        self.debt < limit && (is_full || self.awaits_commit())
+        self.debt < limit && (is_full && !self.is_hurried || self.awaits_commit())
     }
 
     /// Whether so many deletes are pending that the compaction should wait for a commit.
     pub fn awaits_commit(&self) -> bool {
-        self.pending_deletes >= PENDING_DELETES_MAX
+        let max = if self.is_hurried { HURRIED_PENDING_DELETES_MAX } else { PENDING_DELETES_MAX };
+        self.pending_deletes >= max
     }
 }

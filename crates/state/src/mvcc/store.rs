@@ -44,6 +44,8 @@ pub struct Store {
     pub(super) revision: AtomicI64,
     /// The compacted revision; -1 before the first compaction. It is raised before anything is removed.
     pub(super) compacted: AtomicI64,
+    /// The compactions up to this revision run without pauses.
+    pub(super) hurried: AtomicI64,
     pub(super) holds: Arc<Holds>,
     pub(super) hashes: Mutex<Vec<HashKv>>,
     pub(crate) unknown: Unknown,
@@ -81,6 +83,7 @@ impl Store {
             backend,
             revision: AtomicI64::new(revision),
             compacted: AtomicI64::new(compacted),
+            hurried: AtomicI64::new(i64::MIN),
             holds: Holds::new(compacted),
             hashes: Mutex::default(),
             unknown: Unknown::default(),
