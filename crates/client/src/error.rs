@@ -148,8 +148,8 @@ impl Error {
     /// Whether a write that has failed with this error may have been applied, or may still be.
     ///
     /// This is true after a lost connection, a timeout or a change of leader. It is also true for
-    /// [`EtcdError::NoSpace`], since the write that reaches the quota is stored, and for a response that is too large
-    /// or cannot be read.
+    /// [`EtcdError::NoSpace`], since a member of etcd stores the write that reaches the quota, and for a response that
+    /// is too large or cannot be read.
     pub fn may_have_happened(&self) -> bool {
         match self {
             Error::Unknown(_) | Error::Deadline { sent: true } | Error::Malformed(_) => true,

@@ -74,6 +74,7 @@ impl Client {
     }
 
     /// Disarms an alarm. If the member ID is zero and the alarm has no type, disarms all alarms.
+    /// With a type, the member ID zero disarms that alarm of all members, unless a member of etcd answers.
     pub async fn alarm_disarm(&self, alarm: pb::AlarmMember) -> Result<pb::AlarmResponse> {
         if alarm != pb::AlarmMember::default() {
             return self.disarm(alarm).await;

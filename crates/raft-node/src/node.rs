@@ -69,6 +69,8 @@ pub struct Node<T> {
     pub(crate) proposals: ProposalQueue,
     pub(crate) pending: Pending<T>,
     pub(crate) deferred: Deferred<T>,
+    /// The time before which no further NOSPACE alarm is proposed, because one is on its way.
+    pub(crate) alarm_retry_ms: u64,
     pub(crate) reads: Reads<T>,
     pub(crate) round_ids: RoundIds,
     pub(crate) lease_changes: LeaseChanges,
@@ -147,6 +149,7 @@ impl<T: Caller> Node<T> {
             proposals: ProposalQueue::default(),
             pending: Pending::new(config.id, start_ms, config.seed),
             deferred: Deferred::new(),
+            alarm_retry_ms: 0,
             reads: Reads::default(),
             round_ids: RoundIds::new(config.id, config.seed),
             lease_changes: LeaseChanges::default(),

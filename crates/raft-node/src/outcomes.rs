@@ -65,11 +65,8 @@ impl<T: Caller> Node<T> {
                 Effect::QuotaExceeded
                     if !self.raft.is_leader() && self.state.quota().is_reclaiming() => {}
                 Effect::QuotaExceeded if self.is_observer() => observer::report_no_space(out),
-                Effect::QuotaExceeded => {
-                    self.raise_no_space(caller, out);
-                    continue;
-                }
-                Effect::AlarmsChanged => self.alarms_changed(out),
+                Effect::QuotaExceeded => self.raise_no_space(out),
+                Effect::AlarmsChanged => self.alarm_retry_ms = 0,
                 Effect::Compaction(revision) => {
                     self.applier.schedule_compaction(self.now_ms);
                     if is_physical {
@@ -94,12 +91,13 @@ impl<T: Caller> Node<T> {
         }
     }
 
-    /// Raises the alarm for a write beyond the quota. Its caller gets the error when the alarm is applied.
-    fn raise_no_space(&mut self, caller: Option<T>, out: &mut Output<T>) {
-        let deadline = self.now_ms + self.config.request_timeout_ms;
-        if !self.deferred.wait_for_alarm(caller, deadline) {
+    /// Raises the alarm for a write beyond the quota. The write is stored, so its caller gets the result.
+    /// etcd gives that caller an error.
+    fn raise_no_space(&mut self, out: &mut Output<T>) {
+        if self.now_ms < self.alarm_retry_ms {
             return;
         }
+        self.alarm_retry_ms = self.now_ms + self.config.request_timeout_ms;
         out.notes.push(Note::QuotaExceeded);
         let alarm = AlarmRequest {
             action: AlarmAction::Activate.into(),
@@ -108,11 +106,6 @@ impl<T: Caller> Node<T> {
         };
         let header = Header { username: QUOTA_USER, ..Header::default() };
         self.propose(&header, RequestKind::Alarm, &alarm.encode_to_vec(), None);
-    }
-
-    fn alarms_changed(&mut self, out: &mut Output<T>) {
-        let waiting = self.deferred.alarms_changed();
-        out.replies.extend(waiting.map(|caller| (caller, Err(Error::NoSpace))));
     }
 
     /// Logs that the compaction to `revision` is complete, and makes the callers of physical

@@ -67,7 +67,6 @@ impl<T: Caller> Node<T> {
         let now = self.now_ms;
         let timeout_ms = self.config.request_timeout_ms;
         self.expire_proposals();
-        self.deferred.expire_alarm_waits(now, |caller| self.outbox.fail(caller, Error::NoSpace));
         let has_timed_out =
             self.reads.expire(now, |caller| self.outbox.fail(caller, Error::Timeout));
         if has_timed_out {

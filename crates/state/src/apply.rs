@@ -33,8 +33,7 @@ use crate::{quota, txn};
 pub enum Effect {
     /// The entry has no side effect.
     None,
-    /// The entry was applied, but exceeded the quota: the NOSPACE alarm must be raised before the
-    /// response is sent.
+    /// The entry was applied, but exceeded the quota: the NOSPACE alarm must be raised.
     QuotaExceeded,
     /// An alarm was raised or cleared.
     AlarmsChanged,

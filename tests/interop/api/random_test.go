@@ -4,6 +4,7 @@ package api
 // equal replies at every step, equal hashes at the end.
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -209,7 +210,8 @@ func (g *gen) next() (rpc string, req proto.Message) {
 	case n < 98 || g.IntN(3) != 0:
 		return "Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: g.lease(), Keys: true}
 	}
-	return "KV/Compact", harness.CompactTo(g.revision())
+	// After a compaction at 0, etcd gives that compaction's hash for the newest revision.
+	return "KV/Compact", harness.CompactTo(cmp.Or(g.revision(), -1))
 }
 
 // answerOf makes the call and learns from the reply where the store is.

@@ -118,6 +118,11 @@ func TestTableRange(t *testing.T) {
 		steps = append(steps, harness.Call("empty-store-"+sp.name, "KV/Range", harness.Rng(sp.key, sp.end)))
 	}
 	steps = append(steps, seedKV()...)
+	for _, target := range []pb.RangeRequest_SortTarget{pb.RangeRequest_VERSION, pb.RangeRequest_CREATE, pb.RangeRequest_MOD, pb.RangeRequest_VALUE} {
+		r := harness.Rng("\x00", "\x00")
+		r.SortTarget, r.Limit = target, 1
+		steps = append(steps, harness.Call(rangeName(r), "KV/Range", r), harness.Call(rangeName(r), "KV/Txn", harness.Txn(nil, harness.Ops(harness.OpRange(r)), nil)))
+	}
 	for _, r := range rangeTable(300) {
 		steps = append(steps, harness.Call(rangeName(r), "KV/Range", r))
 	}
@@ -149,7 +154,11 @@ func stream(s *harness.Side, r *pb.RangeRequest) string {
 	for n := 0; ; n++ {
 		m, err := c.Recv()
 		if err == io.EOF {
-			harness.OmitLeases(r, merged)
+			harness.CanonicalRange(r, merged)
+			// etcd sorts each chunk on its own. Its API says that the merged chunks are the response to a Range.
+			if s.IsEtcd() && harness.LacksDirection(r) {
+				return "some=true " + s.Text("KV/Range", r)
+			}
 			return fmt.Sprintf("some=%v %s", n > 0, harness.Text(merged))
 		}
 		if err != nil {
@@ -184,6 +193,7 @@ func TestTableRangeStream(t *testing.T) {
 			func(r *pb.RangeRequest) { r.CountOnly = true },
 			func(r *pb.RangeRequest) { r.Revision = 50 },
 			func(r *pb.RangeRequest) { r.Serializable = true },
+			func(r *pb.RangeRequest) { r.SortTarget = pb.RangeRequest_VALUE },
 		} {
 			r := harness.Rng("m", "n")
 			r.Limit = limit
@@ -273,9 +283,14 @@ func TestTableDelete(t *testing.T) {
 
 func TestTableCompact(t *testing.T) {
 	t.Parallel()
+	// After a compaction at 0, etcd gives that compaction's hash for the newest revision. So this pair is asked for no hash.
+	harness.RunSteps(t, harness.NewPair(t), []harness.Step{
+		harness.Call("empty-0", "KV/Compact", harness.CompactTo(0)),
+		harness.Call("empty-0-again", "KV/Compact", harness.CompactTo(0)),
+		harness.Call("after-0", "KV/Compact", harness.CompactTo(1)),
+	})
 	p := harness.NewPair(t)
 	steps := []harness.Step{
-		harness.Call("empty-0", "KV/Compact", harness.CompactTo(0)),
 		harness.Call("empty-1", "KV/Compact", harness.CompactTo(1)),
 		harness.Call("empty-1-again", "KV/Compact", harness.CompactTo(1)),
 		harness.Call("empty-future", "KV/Compact", harness.CompactTo(2)),

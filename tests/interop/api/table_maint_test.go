@@ -168,13 +168,10 @@ func TestTableQuota(t *testing.T) {
 			return fmt.Sprint(err)
 		}},
 		{Name: "disarm", Do: func(s *harness.Side) string {
-			m, err := s.Call("Maintenance/Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE})
-			n := 0
-			if err == nil {
-				n = len(m.(*pb.AlarmResponse).Alarms)
-			}
+			self, _ := s.IDs()
+			_, err := s.Call("Maintenance/Alarm", &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: self})
 			_, again := s.Call("KV/Put", harness.Put("a", "b"))
-			return fmt.Sprint(n, err, again)
+			return fmt.Sprint(err, again)
 		}},
 	}
 	harness.RunSteps(t, p, steps)

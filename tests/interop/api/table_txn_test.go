@@ -176,6 +176,8 @@ func TestTableTxn(t *testing.T) {
 		harness.Call("range-compacted", "KV/Txn", harness.Txn(nil, harness.Ops(harness.OpRange(at(harness.Rng("k", "l"), 9))), nil)),
 		harness.Call("put-range-compacted", "KV/Txn", harness.Txn(nil, harness.Ops(harness.OpPut(harness.Put("tc", "1")), harness.OpRange(at(harness.Rng("k", "l"), 9))), nil)),
 		harness.Call("range-compacted-else", "KV/Txn", harness.Txn(nil, harness.Ops(harness.OpPut(harness.Put("tc", "2"))), harness.Ops(harness.OpRange(at(harness.Rng("k", "l"), 9))))),
+		harness.Call("range-negative", "KV/Txn", harness.Txn(nil, harness.Ops(harness.OpRange(at(harness.Rng("t", "u"), -1))), nil)),
+		harness.Call("nested-range-negative", "KV/Txn", harness.Txn(nil, harness.Ops(harness.OpTxn(harness.Txn(nil, harness.Ops(harness.OpRange(at(harness.Rng("t", "u"), -1))), nil))), nil)),
 		harness.Call("hash", "Maintenance/HashKV", &pb.HashKVRequest{}),
 		harness.WatchOnce("events", harness.Wreq("\x00", "\x00", 13, harness.Prev), 300))
 	// With old rows below the compaction, what HashKV skips depends on what each

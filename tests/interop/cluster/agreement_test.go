@@ -279,10 +279,7 @@ func TestFullMember(t *testing.T) {
 			}
 			say(fmt.Sprint("member ", i), put, side.Page("/health"), side.Page("/health?exclude=NOSPACE"), side.Page("/readyz"))
 		}
-		disarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE}
-		at[2].Text("Maintenance/Alarm", disarm) // That of nobody.
-		alarms(1)
-		disarm.MemberID = id
+		disarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: id}
 		at[2].Text("Maintenance/Alarm", disarm)
 		alarms(0)
 		say("afterwards", at[2].Page("/health"))

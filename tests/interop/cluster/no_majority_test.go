@@ -153,6 +153,7 @@ func TestLearnerServes(t *testing.T) {
 		s.Set("voter", int64(c.ID(t, 0)))
 	}
 	compareMembers(t, sides, masks, append(withoutMajority(),
+		harness.Call("leases", "Lease/LeaseLeases", &pb.LeaseLeasesRequest{}),
 		harness.Step{Name: "grpc-health", Do: (*harness.Side).GRPCHealth},
 		harness.Step{Name: "snapshot", Do: func(s *harness.Side) string { _, problem := s.Snapshot(); return problem }},
 		harness.Step{Name: "stream", Do: func(s *harness.Side) string {

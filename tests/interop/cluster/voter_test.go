@@ -138,7 +138,6 @@ func withoutMajority() []harness.Step {
 		harness.Call("grant", "Lease/LeaseGrant", harness.Grant(8, 600)),
 		harness.Call("revoke", "Lease/LeaseRevoke", &pb.LeaseRevokeRequest{ID: 7}),
 		harness.Call("ttl", "Lease/LeaseTimeToLive", &pb.LeaseTimeToLiveRequest{ID: 7}),
-		harness.Call("leases", "Lease/LeaseLeases", &pb.LeaseLeasesRequest{}),
 		{Name: "Lease/LeaseKeepAlive", Do: func(s *harness.Side) string { return keepAliveOnce(s, 7) }},
 		harness.Call("list", "Cluster/MemberList", &pb.MemberListRequest{}),
 		harness.Call("list-linearizable", "Cluster/MemberList", list),

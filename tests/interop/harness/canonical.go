@@ -20,7 +20,7 @@ func canonical(req, resp proto.Message) {
 	switch r := resp.(type) {
 	case *pb.RangeResponse:
 		if q, ok := req.(*pb.RangeRequest); ok {
-			canonicalRange(q, r)
+			CanonicalRange(q, r)
 		}
 	case *pb.TxnResponse:
 		if q, ok := req.(*pb.TxnRequest); ok {
@@ -44,7 +44,7 @@ func canonicalTxn(q *pb.TxnRequest, r *pb.TxnResponse) {
 	}
 	for i, op := range branch {
 		if rr := r.Responses[i].GetResponseRange(); rr != nil && op.GetRequestRange() != nil {
-			canonicalRange(op.GetRequestRange(), rr)
+			CanonicalRange(op.GetRequestRange(), rr)
 		}
 		if tr := r.Responses[i].GetResponseTxn(); tr != nil && op.GetRequestTxn() != nil {
 			canonicalTxn(op.GetRequestTxn(), tr)
@@ -77,7 +77,8 @@ func OmitLeases(q *pb.RangeRequest, r *pb.RangeResponse) {
 	}
 }
 
-func canonicalRange(q *pb.RangeRequest, r *pb.RangeResponse) {
+// CanonicalRange rewrites the reply to a range in place.
+func CanonicalRange(q *pb.RangeRequest, r *pb.RangeResponse) {
 	OmitLeases(q, r)
 	if q.SortTarget == pb.RangeRequest_KEY {
 		return

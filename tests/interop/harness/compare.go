@@ -176,6 +176,9 @@ func Method(name string) (path string, out protoreflect.MessageType) {
 
 // Call makes a unary call, such as "KV/Range", and gives the reply.
 func (s *Side) Call(name string, req proto.Message) (proto.Message, error) {
+	if s.IsEtcd() {
+		req = spelledOut(req)
+	}
 	path, out := Method(name)
 	resp := out.New().Interface()
 	ctx, cancel := context.WithTimeout(context.Background(), Patience/3)

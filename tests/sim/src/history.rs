@@ -89,14 +89,12 @@ pub enum Outcome {
 
 impl Outcome {
     /// Classifies a failed request by its error message. Timeouts, leader changes and unrecognized
-    /// errors have an unknown outcome. So does `NoSpace`, because the write that exceeds the quota
-    /// returns an error but is still applied.
+    /// errors have an unknown outcome.
     pub fn failed(text: &str) -> Outcome {
         match Error::from_message(text) {
             None
             | Some(
-                Error::NoSpace
-                | Error::NoLeader
+                Error::NoLeader
                 | Error::LeaderChanged
                 | Error::Stopped
                 | Error::Timeout

@@ -170,8 +170,8 @@ impl Guard {
 
     /// A comparison that is true while this lock is held.
     ///
-    /// As in etcd, a transaction without any operation is answered without a quorum, so its result can
-    /// be stale. To check only this comparison, add a `get` to the transaction.
+    /// A member of etcd answers a transaction without any operation from its own data, which can be stale.
+    /// If your cluster has such members, add a `get` to a transaction that only checks this comparison.
     pub fn is_owner(&self) -> Comparison {
         Compare::create_revision(&self.key).equal(self.created)
     }

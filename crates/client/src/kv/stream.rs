@@ -70,7 +70,7 @@ impl RangeStream {
         options: CallOptions,
         request: pb::RangeRequest,
     ) -> RangeStream {
-        // A server accepts a sort target without an order, but then sorts each chunk separately.
+        // etcd accepts a sort target without an order, but then sorts each chunk separately.
         if request.sort_target != SortTarget::Key as i32 {
             return RangeStream::by_pages(Arc::new(CoreKv(core)), options, request);
         }

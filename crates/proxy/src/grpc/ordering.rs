@@ -51,7 +51,7 @@ impl Order {
     }
 }
 
-/// Whether a request is a transaction without operations, which is always serializable.
+/// Whether a request is a transaction without operations, which a member of etcd serves as a serializable read.
 fn only_compares(method: Method, message: &Bytes) -> bool {
     let is_empty = |txn: TxnRequest| txn.success.is_empty() && txn.failure.is_empty();
     method == Method::Txn && TxnRequest::decode(message.clone()).is_ok_and(is_empty)

@@ -1,7 +1,5 @@
-//! Callers whose response waits for more than their own entry: for an alarm, a compaction or a
-//! commit of the B+tree.
-
-use std::mem;
+//! Callers whose response waits for more than their own entry: for a compaction or a commit of
+//! the B+tree.
 
 use etch_api::Error;
 use etch_state::Reply;
@@ -11,10 +9,6 @@ type Response<T> = (T, Result<Reply, Error>);
 
 /// The callers whose responses are deferred.
 pub(crate) struct Deferred<T> {
-    /// Callers that get `NoSpace` when the alarm is raised, each with its deadline.
-    no_space: Vec<(u64, T)>,
-    /// Whether a NOSPACE alarm has been proposed and not applied yet.
-    is_alarm_proposed: bool,
     /// The request ids of physical compactions that are not applied yet.
     physical: Vec<u64>,
     /// Callers of physical compactions, each with the revision whose compaction it waits for.
@@ -25,36 +19,7 @@ pub(crate) struct Deferred<T> {
 
 impl<T> Deferred<T> {
     pub fn new() -> Self {
-        Self {
-            no_space: Vec::new(),
-            is_alarm_proposed: false,
-            physical: Vec::new(),
-            compactions: Vec::new(),
-            commits: Vec::new(),
-        }
-    }
-
-    /// Makes `caller` wait for the NOSPACE alarm. Returns `true` if the node must propose the alarm.
-    pub fn wait_for_alarm(&mut self, caller: Option<T>, deadline_ms: u64) -> bool {
-        self.no_space.extend(caller.map(|caller| (deadline_ms, caller)));
-        !mem::replace(&mut self.is_alarm_proposed, true)
-    }
-
-    /// Records that an alarm was applied, and takes the callers that have waited for it.
-    pub fn alarms_changed(&mut self) -> impl Iterator<Item = T> {
-        self.is_alarm_proposed = false;
-        self.no_space.drain(..).map(|(_, caller)| caller)
-    }
-
-    /// Passes the callers that have waited for the alarm until their deadline to `expired`.
-    pub fn expire_alarm_waits(&mut self, now_ms: u64, mut expired: impl FnMut(T)) {
-        for (_, caller) in self.no_space.extract_if(.., |(deadline, _)| *deadline <= now_ms) {
-            // Under steady writes, some caller always waits.
-            self.is_alarm_proposed = false;
-            expired(caller);
-        }
-        // If the alarm's proposal was lost, the next refused write repeats it.
-        self.is_alarm_proposed &= !self.no_space.is_empty();
+        Self { physical: Vec::new(), compactions: Vec::new(), commits: Vec::new() }
     }
 
     /// Remembers that the request `id` is a physical compaction.
@@ -105,23 +70,5 @@ impl<T> Deferred<T> {
     #[cfg(test)]
     pub fn has_physical(&self) -> bool {
         !self.physical.is_empty()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lost_alarm_is_proposed_again_while_other_callers_wait() {
-        let mut deferred = Deferred::new();
-        let mut expired = Vec::new();
-        assert!(deferred.wait_for_alarm(Some(1), 7000));
-        deferred.expire_alarm_waits(6999, |caller| expired.push(caller));
-        assert!(!deferred.wait_for_alarm(Some(2), 13_999));
-        deferred.expire_alarm_waits(7000, |caller| expired.push(caller));
-        assert_eq!(expired, [1]);
-        assert!(deferred.wait_for_alarm(Some(3), 14_000));
-        assert_eq!(deferred.alarms_changed().collect::<Vec<_>>(), [2, 3]);
     }
 }

@@ -159,7 +159,7 @@ impl Frontend<'_> {
                 propose(claim, RequestKind::LeaseRevoke, canonical(&request, message))
             }
             Method::LeaseTimeToLive => self.begin_time_to_live(claim, &message, subject),
-            Method::LeaseLeases => Ok(Step::Read(Read::Leases)),
+            Method::LeaseLeases => Ok(self.read(false, Read::Leases)),
             Method::Status => {
                 self.require_user(claim)?;
                 Ok(Step::Serve(message))
@@ -225,8 +225,9 @@ impl Frontend<'_> {
         message: Bytes,
         subject: Option<&mut Subject>,
     ) -> Result<Step, Status> {
-        let request = decode_txn(&message)?;
+        let mut request = decode_txn(&message)?;
         txn::check_txn(&request, self.max_txn_ops)?;
+        let is_rewritten = txn::clear_negative_revisions(&mut request);
         if let Some(subject) = subject {
             *subject = Subject::of_txn(&request);
         }
@@ -243,6 +244,7 @@ impl Frontend<'_> {
         )?;
         let body = match with_guards(&request, user.is_some()) {
             Some(guarded) => guarded.encode_to_vec().into(),
+            None if is_rewritten => request.encode_to_vec().into(),
             None => canonical(&request, message),
         };
         if txn::reads_several(&request) {

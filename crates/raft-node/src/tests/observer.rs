@@ -79,6 +79,17 @@ fn an_observer_beyond_its_quota_stops_and_proposes_no_alarm() {
 }
 
 #[test]
+fn a_lost_alarm_is_proposed_again_after_the_request_timeout() {
+    let mut world = learner(false, 1);
+    world.follow_put();
+    world.follow_put();
+    assert_eq!(world.forwarded(), 1);
+    world.now_ms += config(0).request_timeout_ms;
+    world.follow_put();
+    assert_eq!(world.forwarded(), 2);
+}
+
+#[test]
 fn an_observer_proposes_only_its_attributes_and_logins_until_it_is_promoted() {
     let mut world = learner(true, 0);
     for kind in [RequestKind::Put, RequestKind::Alarm, RequestKind::Compaction] {

@@ -104,6 +104,12 @@ pub fn of_range(net: &NetThreadState, call: &Call, request: &RangeRequest) -> Ne
     form.need(&Estimate::of_range(&net.member.store, request, is_enough))
 }
 
+/// The memory that a sorted `RangeStream` needs, whose response is one chunk. Check permissions first.
+pub fn of_sorted_stream(net: &NetThreadState, request: &RangeRequest) -> Need {
+    let is_enough = |rough: &Estimate| Form::Whole.is_enough(&net.shared.memory, rough);
+    Form::Whole.need(&Estimate::of_range(&net.member.store, request, is_enough))
+}
+
 /// Whether a range has many keys or a large response. Check permissions first.
 pub fn is_large_range(net: &NetThreadState, request: &RangeRequest) -> bool {
     !request.range_end.is_empty()

@@ -47,7 +47,29 @@ pub async fn alarm(
     }
     check_alarm_type(net, &request)?;
     let body = canonical(&request, message.clone());
-    Ok(net.member.propose_as(claim, RequestKind::Alarm, body).await?)
+    let answer = net.member.propose_as(claim, RequestKind::Alarm, body).await?;
+    let is_for_all = request.member_id == 0 && request.alarm != i32::from(pb::AlarmType::None);
+    if is_for_all && request.action == i32::from(AlarmAction::Deactivate) {
+        return Ok(deactivate_all(net, claim, request, answer).await?);
+    }
+    Ok(answer)
+}
+
+/// Deactivates an alarm of each member that has it, and adds those alarms to `answer`. In etcd's API, the member ID 0
+/// covers all members, but an entry with that ID deactivates only the alarm that names no member.
+async fn deactivate_all(
+    net: &NetThreadState,
+    claim: &Claim,
+    request: pb::AlarmRequest,
+    mut answer: Reply,
+) -> Result<Reply, Error> {
+    let alarms = net.member.alarms().list(request.alarm);
+    for pb::AlarmMember { member_id, .. } in alarms {
+        let body = pb::AlarmRequest { member_id, ..request }.encode_to_vec().into();
+        let more = net.member.propose_as(claim, RequestKind::Alarm, body).await?;
+        answer = Reply::new(more.revision, [answer.body, more.body].concat().into());
+    }
+    Ok(answer)
 }
 
 /// etcd 3.5 panics when it applies the activation of an alarm that it does not know. Later releases store it.

@@ -9,7 +9,7 @@ use etch_api::decode::decode_streamed;
 use etch_api::pb::etcdserverpb::RangeRequest;
 use etch_api::{Code, Status, wire};
 use etch_rpc::{MessageStream, Payload, StreamSender};
-use etch_state::mvcc::{Chunk, Paging, RangeChunks, ReadError};
+use etch_state::mvcc::{Chunk, Paging, RangeChunks, ReadError, is_default_order};
 use etch_state::txn;
 
 use crate::calls::lazy::STALL_TIMEOUT;
@@ -60,7 +60,12 @@ async fn stream_chunks(
     let permits = call.admit_call(&claim, len, || is_large().then_some(PermitKind::LargeRanges));
     let mut permits = permits.await?;
     sender.send_large();
-    if net.shared.memory.is_near() && is_large() {
+    let _memory = if is_default_order(&request) {
+        None
+    } else {
+        Some(net.shared.memory.reserve(reserve::of_sorted_stream(net, &request)).await?)
+    };
+    if is_default_order(&request) && net.shared.memory.is_near() && is_large() {
         // Only one chunk is in memory at a time, also for JSON.
         let chunk = CHUNK_MEMORY_FACTOR.saturating_mul(net.shared.limits.max_request_bytes as u64);
         drop(net.shared.memory.reserve(chunk).await?);

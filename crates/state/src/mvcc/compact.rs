@@ -98,7 +98,8 @@ impl WriteBatch<'_> {
             return Err(Error::FutureRev);
         }
         let complete = state.jobs.is_empty() && state.scheduled == state.finished;
-        let hash = complete.then(|| Hashing {
+        // A request for the hash at revision 0 means the newest revision, so that compaction must leave no hash.
+        let hash = (complete && at > 0).then(|| Hashing {
             hasher: Hasher::new(state.compacted, at),
             next: Revision::default(),
             any_kept: false,

@@ -51,7 +51,7 @@ impl CompactionMarks {
         let finished = self.finished.unwrap_or(-1);
         mutant!(CompactionNotResumed, return (finished, false));
         match self.scheduled {
-            Some(scheduled) if scheduled > finished && scheduled != 0 => (scheduled, true),
+            Some(scheduled) if scheduled > finished => (scheduled, true),
             _ => (finished, false),
         }
     }

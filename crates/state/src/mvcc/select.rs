@@ -59,10 +59,10 @@ impl<'a> Query<'a> {
         usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
     }
 
-    /// The number of keys to read from the index: the limit plus one, to detect more, or all with a sort order or
-    /// filters. As in etcd, a sort target without a direction applies the limit first and sorts afterwards.
+    /// The number of keys to read from the index: the limit plus one, to detect more, or all if the
+    /// request sorts or filters.
     fn index_limit(&self) -> usize {
-        if !is_default_order(self.request) || has_revision_filters(self.request) {
+        if self.sorts() || has_revision_filters(self.request) {
             return usize::MAX;
         }
         self.limit().saturating_add(1)
@@ -78,7 +78,7 @@ impl<'a> Query<'a> {
 
     /// Whether the answer has another order than the index.
     fn sorts(&self) -> bool {
-        self.target() != SortTarget::Key || self.is_descending()
+        !is_default_order(self.request)
     }
 }
 
@@ -101,11 +101,9 @@ pub(super) fn passes(request: &RangeRequest, version: &Version) -> bool {
         && (request.min_create_revision == 0 || created >= request.min_create_revision)
 }
 
-/// Whether a range request has no sort order, or asks for ascending order by key.
+/// Whether a range request asks for ascending order by key. A sort target without a direction means ascending order.
 pub fn is_default_order(request: &RangeRequest) -> bool {
-    request.sort_order == SortOrder::None as i32
-        || (request.sort_target == SortTarget::Key as i32
-            && request.sort_order == SortOrder::Ascend as i32)
+    request.sort_target == SortTarget::Key as i32 && request.sort_order != SortOrder::Descend as i32
 }
 
 /// True if the request filters by revisions.

@@ -1,5 +1,5 @@
-//! RangeStream: one range in several responses at one revision. Not here: which requests it is refused for
-//! (those with an order or filters, see `is_default_order` and `has_revision_filters`), sending.
+//! RangeStream: one range in several responses at one revision. A sorted range is one response, because the next
+//! response continues after a key. Not here: which requests are refused (`txn::check_range_stream`), sending.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use etch_api::{Error, wire};
 use super::holds::Hold;
 use super::read::{Pinned, ReadError, resolve};
 use super::reply::Body;
-use super::select::{Item, Query, Selection, select};
+use super::select::{Item, Query, Selection, is_default_order, select};
 use super::store::Store;
 use super::value::KeyValue;
 use super::{Paging, RangeReply, Revision};
@@ -60,7 +60,8 @@ impl Store {
     /// first chunk.
     pub fn range_stream(self: &Arc<Self>, request: &RangeRequest, target: usize) -> RangeChunks {
         let total = if request.limit == 0 { i64::MAX } else { request.limit };
-        let request = RangeRequest { limit: FIRST_CHUNK_KEYS.min(total), ..request.clone() };
+        let limit = if is_default_order(request) { FIRST_CHUNK_KEYS.min(total) } else { total };
+        let request = RangeRequest { limit, ..request.clone() };
         RangeChunks {
             store: self.clone(),
             request,
@@ -131,11 +132,14 @@ impl RangeChunks {
             select(view, Query { counts_all: false, ..Query::new(request, &range, at) })?;
         let mut body = BytesMut::with_capacity(selection.kvs_len + 16);
         selection.encode_kvs(view, &mut body)?;
-        // As in etcd, the stream goes on after the last key of the answer, whatever its order.
         let last = selection.last.filter(|_| selection.more);
         let key_after = |last: Item| after(last.revision, &body[body.len() - last.size as usize..]);
         let next = last.map(key_after).transpose()?;
         let rest = match &next {
+            // Sorting has visited all keys.
+            Some(_) if !is_default_order(request) => {
+                Some(selection.count as i64 - selection.kvs as i64)
+            }
             Some(next) if self.sent + selection.kvs as i64 == self.total => {
                 let count = RangeRequest { count_only: true, ..RangeRequest::default() };
                 Some(select(view, Query::new(&count, &from(next), at))?.count as i64)

@@ -78,15 +78,6 @@ impl Model {
         if request.count_only {
             return RangeResponse { count, ..RangeResponse::default() };
         }
-        let filtered = request.min_mod_revision != 0
-            || request.max_mod_revision != 0
-            || request.min_create_revision != 0
-            || request.max_create_revision != 0;
-        let default_order =
-            request.sort_order == 0 || (request.sort_order == 1 && request.sort_target == 0);
-        if request.limit > 0 && default_order && !filtered {
-            kvs.truncate(request.limit as usize + 1);
-        }
         let within = |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
         kvs.retain(|kv| {
             within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
@@ -629,22 +620,18 @@ fn a_stream_is_the_range_in_pieces() {
     assert!(chunks.next_chunk(Paging::Wait).unwrap().is_none());
 }
 
-/// With a sort target but no sort order, etcd sorts ten keys and the next one, sends ten, and goes
-/// on after the last of those. Here the fourth key is the eleventh by its version: it is never
-/// sent.
+/// etcd sorts each chunk of such a stream on its own, and so never sends the fourth key.
 #[test]
-fn a_stream_goes_on_after_the_last_key_of_a_sorted_chunk() {
+fn a_stream_with_a_sort_target_gives_the_response_of_a_range() {
     let mut world = World::new();
     fill(&mut world, 0..12, b"x");
     fill(&mut world, 3..4, b"y");
-    for keys_only in [false, true] {
-        let request = RangeRequest { sort_target: 1, keys_only, ..all() };
+    for (limit, keys_only) in [(0, false), (0, true), (5, false), (11, true), (12, false)] {
+        let request = RangeRequest { sort_target: 1, limit, keys_only, ..all() };
         let mut chunks = world.store.range_stream(&request, 2000);
-        let mut sizes = Vec::new();
-        while let Some(chunk) = chunks.next_chunk(Paging::Wait).unwrap() {
-            sizes.push(chunk.reply.kvs);
-        }
-        assert_eq!(sizes, [10, 1]);
+        let chunk = chunks.next_chunk(Paging::Wait).unwrap().unwrap().reply.into_bytes().unwrap();
+        assert_eq!(chunk, world.store.range(&request).unwrap().into_bytes().unwrap());
+        assert!(chunks.next_chunk(Paging::Wait).unwrap().is_none());
     }
 }
 

@@ -39,7 +39,8 @@ pub enum StreamRefusal {
 /// Checks a RangeStream's request.
 pub fn check_range_stream(request: &RangeRequest) -> Result<(), StreamRefusal> {
     check_range(request).map_err(StreamRefusal::Request)?;
-    if !is_default_order(request) {
+    // As in etcd, a stream may have a sort target without a direction.
+    if !is_default_order(request) && request.sort_order != SortOrder::None as i32 {
         let text = "RangeStream does not support custom sort orders";
         return Err(StreamRefusal::Unimplemented(text));
     }
@@ -203,9 +204,29 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 }
 
 /// Whether a read-only transaction may be answered from this member's own state, however old.
+///
+/// Only a range can ask for that. So a transaction that only compares is linearizable, unlike in etcd.
 pub fn is_serializable(request: &TxnRequest) -> bool {
-    ops(request)
-        .all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
+    let is_local = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable);
+    ops(request).next().is_some() && ops(request).all(is_local)
+}
+
+/// Replaces each negative revision of a transaction's ranges with 0, and returns whether there was one.
+///
+/// Both mean the newest revision. But etcd refuses a negative revision in a transaction as compacted, and
+/// so must every member that finds one in the log.
+pub fn clear_negative_revisions(request: &mut TxnRequest) -> bool {
+    let mut has_changed = false;
+    for op in request.success.iter_mut().chain(&mut request.failure) {
+        match &mut op.request {
+            Some(Request::RequestRange(range)) if range.revision < 0 => {
+                (range.revision, has_changed) = (0, true);
+            }
+            Some(Request::RequestTxn(nested)) => has_changed |= clear_negative_revisions(nested),
+            _ => {}
+        }
+    }
+    has_changed
 }
 
 fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {

@@ -5,7 +5,7 @@
 use std::ops::Add;
 
 use etch_api::KeyRange;
-use etch_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use etch_api::pb::etcdserverpb::range_request::SortTarget;
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 
@@ -188,8 +188,7 @@ impl<'s> Estimator<'s> {
         {
             (keys, response) = (keys.min(found.count), found.kvs_len as u64);
         }
-        let is_ranked = request.sort_target != SortTarget::Key as i32
-            || request.sort_order == SortOrder::Descend as i32;
+        let is_ranked = !is_default_order(request);
         let mut lists = keys * if is_ranked { RANKED } else { LISTED };
         if request.keys_only {
             // Keys-only results are encoded as they are found. With a custom sort order, that

@@ -76,7 +76,8 @@ fn check_ranges(view: &impl View, choice: &Choice<'_>) -> Result<(), Error> {
 }
 
 /// Checks the revision of a range in a transaction. Every member does, even if it skips the read (upstream 18667). As
-/// in etcd, a negative revision below the compacted one (initially -1) is refused too.
+/// in etcd, a negative revision below the compacted one (initially -1) is refused too: see
+/// [`clear_negative_revisions`](super::clear_negative_revisions).
 fn check_revision(view: &impl View, revision: i64) -> Result<(), Error> {
     if revision == 0 {
         Ok(())

@@ -32,7 +32,7 @@ use crate::mvcc::{
 
 pub use check::{
     StreamRefusal, check_delete, check_put, check_range, check_range_stream, check_txn,
-    is_read_only, is_serializable,
+    clear_negative_revisions, is_read_only, is_serializable,
 };
 pub(crate) use compare::reads_value;
 pub use estimate::{CHANGE_BYTES, Estimate, reads_several, stops_at_limit};

@@ -43,11 +43,6 @@ impl Model {
         let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0);
         let mut kvs: Vec<&KeyValue> = all.into_iter().filter(|kv| passes(request, kv)).collect();
         let more = limit.is_some_and(|limit| kvs.len() > limit);
-        // Without a sort order or filters, etcd truncates to `limit + 1` keys before it sorts.
-        let unordered = request.sort_order == SortOrder::None as i32 && !has_filters(request);
-        if let (true, Some(limit)) = (unordered, limit) {
-            kvs.truncate(limit.saturating_add(1));
-        }
         sort(request, &mut kvs);
         kvs.truncate(limit.unwrap_or(usize::MAX));
         let kvs = kvs.into_iter().map(|kv| shown(request, kv)).collect();
@@ -67,13 +62,6 @@ impl Model {
         }
         found.into_iter().all(|kv| compares(compare, kv))
     }
-}
-
-fn has_filters(request: &pb::RangeRequest) -> bool {
-    request.min_mod_revision != 0
-        || request.max_mod_revision != 0
-        || request.min_create_revision != 0
-        || request.max_create_revision != 0
 }
 
 fn passes(request: &pb::RangeRequest, kv: &KeyValue) -> bool {

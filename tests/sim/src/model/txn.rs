@@ -31,8 +31,10 @@ pub fn is_read_only(request: &pb::TxnRequest) -> bool {
 
 /// Whether a read-only transaction may be answered from a member's own state, however old.
 pub fn is_serializable(request: &pb::TxnRequest) -> bool {
-    let mut ops = request.success.iter().chain(&request.failure);
-    ops.all(|op| matches!(&op.request, Some(Asked::RequestRange(range)) if range.serializable))
+    let mut ops = request.success.iter().chain(&request.failure).peekable();
+    ops.peek().is_some()
+        && ops
+            .all(|op| matches!(&op.request, Some(Asked::RequestRange(range)) if range.serializable))
 }
 
 impl Model {

@@ -100,7 +100,7 @@ use std::time::Duration;
 match client.put("shop/color", "red").timeout(Duration::from_secs(2)).await {
     Ok(_) => {}
     Err(Error::NoEndpoint(why)) => println!("no server reached, nothing was written: {why}"),
-    Err(error) if error.is(EtcdError::NoSpace) => println!("the database is full; this write may be stored"),
+    Err(error) if error.is(EtcdError::NoSpace) => println!("the database is full"),
     Err(error) if error.may_have_happened() => println!("read the key before you write again"),
     Err(error) => return Err(error.into()),
 }

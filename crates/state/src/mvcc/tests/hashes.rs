@@ -107,3 +107,23 @@ fn row_hashes_are_refused_outside_the_history() {
     assert_eq!(count(4).unwrap(), 3);
     assert!(matches!(count(5), Err(ReadError::Request(Error::FutureRev))));
 }
+
+/// The corruption checks compare both the hash and the compacted revision with those of other members.
+#[test]
+fn i23018_a_compaction_at_zero_leaves_the_same_hash_as_after_a_restart() {
+    let hash = |is_interrupted: bool| {
+        let mut world = World::new();
+        let mut batch = world.writer.begin();
+        batch.compact(0).unwrap();
+        batch.finish();
+        if is_interrupted {
+            world.commit();
+            world.reopen().unwrap();
+        }
+        world.compact_all(2);
+        fill(&mut world, 0..3, b"x");
+        assert_eq!(world.store.hashes(), []);
+        world.store.hash_kv(0).unwrap()
+    };
+    assert_eq!(hash(false), hash(true));
+}

@@ -1,6 +1,7 @@
 //! Estimates against the responses that the same requests get.
 
 use etch_api::pb::etcdserverpb::PutRequest;
+use etch_api::pb::etcdserverpb::range_request::SortOrder;
 
 use super::*;
 use crate::mvcc::testing::{Rng, World};
