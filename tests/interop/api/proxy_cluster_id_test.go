@@ -25,6 +25,8 @@ func TestGrpcProxyUsesNoMemberOfAnotherCluster(t *testing.T) {
 	reinstall := func(i int, initial ...string) {
 		c.Members[i].Stop(t, syscall.SIGKILL)
 		c.Members[i].Wipe(t)
+		// etch refuses to create a second cluster beside a working one.
+		c.Members[i].Program = "etcd"
 		c.Configure(i, "new", initial)
 		c.Members[i].Launch(t)
 	}
