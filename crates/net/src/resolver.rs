@@ -233,81 +233,64 @@ impl Resolver {
     /// The same host name in a later search domain may be another cluster. So, as in Go, a candidate
     /// is skipped only if it does not exist, or if all attempts at all name servers have failed.
     ///
-    /// Each name server goes through the candidates independently, so that an unresponsive server
-    /// delays the lookup only once and not once per candidate.
+    /// A name server can overtake a slow one only with the records of the same candidate.
     async fn lookup(
         &self,
         name: &str,
-        mut candidates: &[Name],
+        candidates: &[Name],
         kind: RecordType,
     ) -> Result<Vec<RData>, Error> {
         let mut failure = None;
-        while !candidates.is_empty() {
-            let mut searches: Vec<BoxFuture<'_, _>> = Vec::new();
-            for server in &self.servers {
-                searches.push(Box::pin(self.search(server, name, candidates, kind)));
-            }
-            // The race waits for earlier name servers, which may know private names that a public
-            // name server does not.
-            let mut stops = match race(searches, SearchStop::is_unknown).await {
+        for candidate in candidates {
+            match self.query(name, candidate, kind).await {
                 Ok(records) => return Ok(records),
-                Err(stops) => stops,
-            };
-            if let Some(at) = stops.iter().position(SearchStop::is_unknown) {
-                return Err(failure.unwrap_or(stops.swap_remove(at).error));
-            }
-            let furthest = stops.iter().map(|stop| stop.absent).max().unwrap_or_default();
-            candidates = &candidates[furthest..];
-            // A name server that has stopped at an earlier candidate may still know this one.
-            if stops.iter().all(|stop| stop.absent == furthest) {
-                candidates = &candidates[1..];
-                failure = Some(stops.swap_remove(0).error);
+                // A failed name server explains more than a name that does not exist.
+                Err(error) if failure.as_ref().is_none_or(is_absent) => failure = Some(error),
+                Err(_) => {}
             }
         }
         Err(failure.unwrap_or_else(|| Error::no_such_host().within(format_args!("lookup {name}"))))
     }
 
-    /// Queries one name server for each candidate, until a candidate has records or all attempts for
-    /// it have failed.
-    async fn search(
+    /// Asks the name servers for one candidate, until a server has records, a server reports the
+    /// candidate as absent, or all attempts have failed.
+    async fn query(
         &self,
-        server: &NameServer,
         name: &str,
-        candidates: &[Name],
+        candidate: &Name,
         kind: RecordType,
-    ) -> Result<Vec<RData>, SearchStop> {
-        let stop = |absent, error| SearchStop { absent, error: failed(name, server, error) };
-        for (absent, candidate) in candidates.iter().enumerate() {
-            for attempt in 1..=self.attempts {
-                let found = if kind == RecordType::A && self.asks_for_ipv6 {
-                    both_families(server, candidate).await
-                } else {
-                    server.records(candidate, kind).await
-                };
-                match found {
-                    Ok(records) => return Ok(records),
-                    Err(error) if error.cause() == Cause::NoSuchHost => break,
-                    Err(error) if attempt == self.attempts => return Err(stop(absent, error)),
-                    Err(_) => {}
-                }
+    ) -> Result<Vec<RData>, Error> {
+        let mut attempt = 1;
+        loop {
+            let mut queries: Vec<BoxFuture<'_, _>> = Vec::new();
+            for server in &self.servers {
+                queries.push(Box::pin(async move {
+                    let found = if kind == RecordType::A && self.asks_for_ipv6 {
+                        both_families(server, candidate).await
+                    } else {
+                        server.records(candidate, kind).await
+                    };
+                    found.map_err(|error| failed(name, server, error))
+                }));
+            }
+            // The race waits for earlier name servers, which may know private names that a public
+            // name server does not.
+            let mut errors = match race(queries, is_absent).await {
+                Ok(records) => return Ok(records),
+                Err(errors) => errors,
+            };
+            match errors.iter().position(is_absent) {
+                Some(at) => return Err(errors.swap_remove(at)),
+                None if attempt == self.attempts => return Err(errors.swap_remove(0)),
+                None => attempt += 1,
             }
         }
-        Err(stop(candidates.len(), Error::no_such_host()))
     }
 }
 
-/// Where and why the search at one name server has ended without records.
-struct SearchStop {
-    /// The number of candidates, from the first, that the server has reported as absent.
-    absent: usize,
-    error: Error,
-}
-
-impl SearchStop {
-    /// Whether the server has reported all candidates as absent.
-    fn is_unknown(&self) -> bool {
-        self.error.cause() == Cause::NoSuchHost
-    }
+/// Whether a name server has reported that the name does not exist.
+fn is_absent(error: &Error) -> bool {
+    error.cause() == Cause::NoSuchHost
 }
 
 /// The A and AAAA records of a name.

@@ -163,13 +163,11 @@ async fn names_are_completed_by_the_search_list_and_ndots() {
 #[tokio::test]
 async fn a_failed_query_does_not_lead_to_the_next_search_domain() {
     const SEARCH: &str = "search other.test svc.test production.test\noptions attempts:1\n";
-    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-    let silent = socket.local_addr().expect("bound");
     let fails = |count| failing("1234.svc.test", count, Some(ResponseCode::ServFail));
     let fails_earlier = failing("1234.other.test", usize::MAX, Some(ResponseCode::ServFail));
     for (servers, want) in [
         (vec![fails(1).await], "10.0.0.1"),
-        (vec![silent, fails(1).await], "10.0.0.1"),
+        (vec![fails(usize::MAX).await, fails(1).await], "10.0.0.1"),
         (vec![fails(usize::MAX).await, name_server().await], "10.0.0.1"),
         (vec![fails(usize::MAX).await, fails_earlier.await], "10.0.0.1"),
         // As in Go, a search domain that always fails does not hide the later domains.
@@ -180,6 +178,42 @@ async fn a_failed_query_does_not_lead_to_the_next_search_domain() {
     let loses_one = failing("1234.svc.test", 1, None).await;
     let resolver = resolver(&format!("{SEARCH}options timeout:1"), "", &[loses_one]);
     assert_eq!(found(&resolver, "1234").await, "10.0.0.1");
+}
+
+/// Starts a name server that answers after `delay`, and reports the name `unknown` as absent.
+async fn partial(delay: Duration, unknown: &'static str) -> SocketAddr {
+    let udp = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+    let address = udp.local_addr().expect("bound");
+    tokio::spawn(async move {
+        let mut query = [0; 512];
+        while let Ok((length, from)) = udp.recv_from(&mut query).await {
+            let mut answer = answer(&query[..length]).expect("an answer");
+            if host_name(&answer.queries[0].name).is_some_and(|asked| asked == unknown) {
+                answer.metadata.response_code = ResponseCode::NXDomain;
+                answer.answers.clear();
+            }
+            tokio::time::sleep(delay).await;
+            let _ = udp.send_to(&answer.to_vec().expect("encoded"), from).await;
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_slow_name_server_does_not_lead_to_the_next_search_domain() {
+    const SEARCH: &str = "search svc.test production.test\noptions no-aaaa\n";
+    let slow = partial(Duration::from_millis(600), "").await;
+    let fast = partial(Duration::ZERO, "1234.svc.test").await;
+    assert_eq!(found(&resolver(SEARCH, "", &[fast]), "1234").await, "10.0.0.2");
+    assert_eq!(found(&resolver(SEARCH, "", &[slow, fast]), "1234").await, "10.0.0.1");
+}
+
+#[tokio::test]
+async fn a_silent_name_server_does_not_hide_later_search_domains() {
+    const SEARCH: &str = "search other.test svc.test\noptions timeout:1 attempts:5\n";
+    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+    let servers = [socket.local_addr().expect("bound"), name_server().await];
+    assert_eq!(found(&resolver(SEARCH, "", &servers), "1234").await, "10.0.0.1");
 }
 
 #[tokio::test]
