@@ -310,6 +310,11 @@ impl NetThreadState {
         }
     }
 
+    /// Returns whether there has been no leader for [`LEADERLESS_ELECTIONS_MAX`] election timeouts.
+    pub fn has_lost_leader(&self) -> bool {
+        self.member.view.leader() == 0 && self.leaderless_checks.get() >= LEADERLESS_ELECTIONS_MAX
+    }
+
     /// Waits until there has been no leader for [`LEADERLESS_ELECTIONS_MAX`] election timeouts.
     pub async fn leader_lost(&self) {
         self.leaderless.notified().await;

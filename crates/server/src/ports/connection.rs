@@ -43,7 +43,7 @@ pub struct Connections {
 impl Connections {
     /// The state for the thread of `net`.
     pub fn new(net: Rc<NetThreadState>, apis: Arc<HttpApis>, limits: Limits) -> Self {
-        let opener = Opener::new(&net.member.log);
+        let opener = Opener { net: Some(Rc::clone(&net)), ..Opener::new(&net.member.log) };
         Self { net, apis, limits: Rc::new(limits), opener }
     }
 }
@@ -61,11 +61,17 @@ pub async fn serve(accepted: Accepted, thread: Rc<Connections>) {
 pub(super) struct Opener {
     handshakes: Rc<HandshakeLimiter>,
     refusals: Refusals,
+    /// The state of the thread, if a member runs behind the ports.
+    net: Option<Rc<NetThreadState>>,
 }
 
 impl Opener {
     pub(super) fn new(log: &Logger) -> Self {
-        Self { handshakes: HandshakeLimiter::new(Bounds::default()), refusals: Refusals::new(log) }
+        Self {
+            handshakes: HandshakeLimiter::new(Bounds::default()),
+            refusals: Refusals::new(log),
+            net: None,
+        }
     }
 
     /// Establishes the connection, and runs `protocol` on it until that ends or the connection is evicted.
@@ -78,9 +84,10 @@ impl Opener {
         let Accepted { socket, port, slot, client } = accepted;
         // Ignore errors: a failed connection affects only its client.
         let Ok((mut stream, peer)) = open(socket, client.signal.clone()) else { return };
+        let has_lost_leader = self.net.as_ref().is_some_and(|net| net.has_lost_leader());
         if port.kind.has_api()
             && let Stream::Tcp(socket) = &mut stream
-            && answers_probe(socket, is_serving).await
+            && answers_probe(socket, is_serving, has_lost_leader).await
         {
             return;
         }
