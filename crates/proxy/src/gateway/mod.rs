@@ -3,6 +3,7 @@
 //!
 //! The gateway runs through these phases: `configure -> resolve -> bind -> serve -> stop`.
 
+mod cut_off;
 mod flow;
 mod pipes;
 mod relay;
@@ -24,6 +25,7 @@ use tokio::runtime::Builder;
 use crate::discover::{Discovery, Target, discover};
 use crate::sockets::{self, ConnectionLimit};
 use crate::stop::{self, Signals};
+use cut_off::Routes;
 use remotes::{RemoteId, Remotes};
 use serving::Serving;
 use worker::{Shared, Worker};
@@ -76,7 +78,8 @@ async fn run(matches: &Matches, log: Logger) -> Result<(), Failure> {
     let remotes = Remotes::new(&targets, fastrand::Rng::new());
     log_info!(log, "ready to proxy client requests", "endpoints" => remotes.addresses());
     let serving = Serving::new(&remotes);
-    let shared = Arc::new(Shared { serving, remotes, retry, log_interval, clients, log });
+    let routes = Routes::default();
+    let shared = Arc::new(Shared { serving, remotes, routes, retry, log_interval, clients, log });
     let threads = etch_os::threads::network(matches.unsigned("threads"));
     serve(listener, files, threads, shared).await.map_err(|error| listening(error.into()))
 }
@@ -168,6 +171,7 @@ async fn serve(
             () = clients.ports_close() => {}
             () = accept(listener, limit, &workers, &shared) => {}
             () = monitor(&shared) => {}
+            () = cut_off::monitor(&shared) => {}
         }
     };
     tokio::join!(accepting, stop::on_signal(signals, clients, log, async || {}));

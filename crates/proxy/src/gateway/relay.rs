@@ -1,5 +1,5 @@
-//! A proxied connection: forwards both directions until both have ended, or until a stop dismisses the
-//! client.
+//! A proxied connection: forwards both directions until both have ended, or until the client is
+//! dismissed.
 
 use std::future::poll_fn;
 use std::rc::Rc;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use etch_rpc::probe::{NOT_SERVING, REQUEST, SERVING};
+use etch_rpc::probe::{LEADER_LOST, LEADER_REQUEST, NOT_SERVING, REQUEST, SERVING};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -55,26 +55,35 @@ impl Serving {
         if self.0.len() == 1 {
             return true;
         }
+        self.serves(remote_id, target).await != Some(false)
+    }
+
+    /// Returns whether the endpoint serves, or `None` if it does not tell. Probes the endpoint if
+    /// the cached result has expired.
+    pub(super) async fn serves(&self, remote_id: RemoteId, target: &Target) -> Option<bool> {
         let mut last = self.0[&remote_id].lock().await;
         if Instant::now() >= last.until {
-            let (serves, lifetime) = match (timeout(PROBE_TIMEOUT, ask(target)).await, last.serves)
-            {
-                (Ok(Some(serves)), _) => (Some(serves), ANSWER_LIFETIME),
-                (Err(_), _) => (Some(false), SILENCE_LIFETIME),
-                // The endpoint answered probes before and may have just stopped, so probe again
-                // soon.
-                (Ok(None), Some(_)) => (None, ANSWER_LIFETIME),
-                (Ok(None), None) => (None, UNKNOWN_LIFETIME),
+            let asked = sockets::probe(&target.host, target.port, REQUEST);
+            let (serves, lifetime) = match timeout(PROBE_TIMEOUT, asked).await {
+                Ok(Some(answer)) if answer == SERVING => (Some(true), ANSWER_LIFETIME),
+                Ok(Some(answer)) if answer == NOT_SERVING => (Some(false), ANSWER_LIFETIME),
+                Ok(Some(_)) if last.serves.is_none() => (None, UNKNOWN_LIFETIME),
+                // The endpoint is down, or answered probes before and may have just stopped, so
+                // probe again soon.
+                Ok(_) => (None, ANSWER_LIFETIME),
+                Err(_) => (Some(false), SILENCE_LIFETIME),
             };
             *last = LastProbe { serves, until: Instant::now() + lifetime };
         }
-        last.serves != Some(false)
+        last.serves
     }
-}
 
-async fn ask(target: &Target) -> Option<bool> {
-    let answer = sockets::probe(&target.host, target.port, REQUEST).await?;
-    (answer == SERVING || answer == NOT_SERVING).then(|| answer == SERVING)
+    /// Returns whether the endpoint reports that it has had no leader for several election timeouts.
+    pub(super) async fn has_lost_leader(&self, remote_id: RemoteId, target: &Target) -> bool {
+        let asked = sockets::probe(&target.host, target.port, LEADER_REQUEST);
+        self.serves(remote_id, target).await == Some(false)
+            && matches!(timeout(PROBE_TIMEOUT, asked).await, Ok(Some(answer)) if answer == LEADER_LOST)
+    }
 }
 
 /// Returns whether a new connection begins with a health check without TLS. Consumes no bytes.

@@ -15,6 +15,7 @@ use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::{LocalSet, spawn_local};
 
+use super::cut_off::Routes;
 use super::flow::Buffers;
 use super::relay::Relay;
 use super::remotes::{RemoteId, Remotes};
@@ -33,6 +34,7 @@ const QUEUE_MAX: usize = 1024;
 pub(super) struct Shared {
     pub(super) remotes: Remotes,
     pub(super) serving: Serving,
+    pub(super) routes: Routes,
     pub(super) retry: Duration,
     /// The time between two log lines about an endpoint that stays down.
     pub(super) log_interval: Duration,
@@ -117,8 +119,9 @@ impl WorkerState {
                     relay = state.connect(socket, &guard.client) => relay,
                     () = guard.client.signal.reached(Stage::Finishing) => None,
                 };
-                if let Some(relay) = relay {
+                if let Some((remote_id, relay)) = relay {
                     spawn_local(async move {
+                        let _route = state.shared.routes.add(remote_id, &guard.client.signal);
                         relay.run(&guard.client.signal).await;
                         drop(guard);
                     });
@@ -128,7 +131,11 @@ impl WorkerState {
     }
 
     /// Connects a new client with an endpoint.
-    async fn connect(&self, socket: std::net::TcpStream, client: &Client) -> Option<Relay> {
+    async fn connect(
+        &self,
+        socket: std::net::TcpStream,
+        client: &Client,
+    ) -> Option<(RemoteId, Relay)> {
         let socket = TcpStream::from_std(socket).ok()?;
         sockets::tune(&socket);
         if !client.admit(&socket).await {
@@ -138,12 +145,13 @@ impl WorkerState {
             refuse_health_check(socket).await;
             return None;
         }
-        Some(Relay::new(socket, self.reach().await?, Rc::clone(&self.buffers)))
+        let (remote_id, server) = self.reach().await?;
+        Some((remote_id, Relay::new(socket, server, Rc::clone(&self.buffers))))
     }
 
     /// Connects to an endpoint for a new client. Tries the endpoints in turn, and marks each
     /// unreachable endpoint as inactive.
-    async fn reach(&self) -> Option<TcpStream> {
+    async fn reach(&self) -> Option<(RemoteId, TcpStream)> {
         let Shared { remotes, serving, retry, log, .. } = &*self.shared;
         let mut failed = Vec::new();
         let mut unavailable = serving.unavailable();
@@ -151,7 +159,7 @@ impl WorkerState {
             let address = || remotes.address(remote_id);
             match self.shared.dial(remote_id).await {
                 Ok(stream) if serving.check(remote_id, remotes.target(remote_id)).await => {
-                    return Some(stream);
+                    return Some((remote_id, stream));
                 }
                 Ok(_) => unavailable.push(remote_id),
                 Err(error) if error.is_out_of_files() => {
@@ -182,15 +190,15 @@ impl WorkerState {
         if unavailable.is_empty() {
             return others.await;
         }
-        if let Ok(Some(stream)) = tokio::time::timeout(LAST_RESORT_DELAY, others).await {
-            return Some(stream);
+        if let Ok(Some(reached)) = tokio::time::timeout(LAST_RESORT_DELAY, others).await {
+            return Some(reached);
         }
         // As a last resort, use an endpoint whose probe has failed. Without a quorum all probes
         // fail, but each member still answers requests that need only its local state.
         fastrand::shuffle(&mut unavailable);
         for remote_id in unavailable {
             if let Ok(stream) = self.shared.dial(remote_id).await {
-                return Some(stream);
+                return Some((remote_id, stream));
             }
         }
         None
@@ -199,14 +207,14 @@ impl WorkerState {
     /// Dials all endpoints concurrently, except those in `failed`: after a rolling restart all are
     /// marked inactive although they are running. Returns the first connection. The other attempts
     /// continue and reactivate their endpoints, so that later clients are balanced again.
-    async fn reach_inactive(&self, failed: &[RemoteId]) -> Option<TcpStream> {
+    async fn reach_inactive(&self, failed: &[RemoteId]) -> Option<(RemoteId, TcpStream)> {
         let (sender, mut receiver) = mpsc::channel(1);
         for remote_id in self.shared.remotes.ids().filter(|remote_id| !failed.contains(remote_id)) {
             let shared = Arc::clone(&self.shared);
             let sender = sender.clone();
             spawn_local(async move {
                 if let Ok(stream) = shared.activate(remote_id).await {
-                    let _ = sender.try_send(stream);
+                    let _ = sender.try_send((remote_id, stream));
                 }
             });
         }
