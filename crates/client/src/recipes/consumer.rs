@@ -4,6 +4,7 @@
 //! a task sends the request, and holds the item for the next call. If no call comes, the task puts the
 //! item back. If that fails, the task keeps the item, and tries again when the handle is dropped.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,34 @@ pub(super) struct Layout {
 /// A function that adds an item at the end of a group.
 type Append = for<'a> fn(&'a Client, &'a [u8], &'a Bytes) -> BoxFuture<'a, Result<()>>;
 
+/// The failure of [`Queue::close`](super::Queue::close) or
+/// [`PriorityQueue::close`](super::PriorityQueue::close), with the item that could not go back.
+///
+/// Process the item, or store it elsewhere. If a failed request was applied all the same, the item is
+/// also in the queue. Converting this error to an [`Error`] drops the item.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CloseError {
+    /// The item of the canceled `dequeue`.
+    pub item: Bytes,
+    /// The error of the last request.
+    pub error: Error,
+}
+
+impl fmt::Display for CloseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot put back the item of a canceled dequeue: {}", self.error)
+    }
+}
+
+impl std::error::Error for CloseError {}
+
+impl From<CloseError> for Error {
+    fn from(failure: CloseError) -> Error {
+        failure.error
+    }
+}
+
 /// The reading end of a queue's handle.
 pub(super) struct Consumer {
     client: Client,
@@ -75,10 +104,17 @@ impl Consumer {
     }
 
     /// Waits until the item of a canceled call is back in the queue.
-    pub async fn close(self) -> Result<()> {
-        let Some(Claim { task, is_wanted, .. }) = self.claim.into_inner() else { return Ok(()) };
+    pub async fn close(self) -> Result<(), CloseError> {
+        let Some(claim) = self.claim.into_inner() else { return Ok(()) };
+        let Claim { item: held, value: item, is_wanted, task } = claim;
         drop(is_wanted);
-        task.await.unwrap_or(Err(Error::Closed))
+        let Err(error) = task.await.unwrap_or(Err(Error::Closed)) else { return Ok(()) };
+        let is_taken = held.lock().await.is_some();
+        // Otherwise the deletion has failed, and the item has never left the queue.
+        if is_taken || error.may_have_happened() || error == Error::Closed {
+            return Err(CloseError { item, error });
+        }
+        Ok(())
     }
 
     /// Reads the first item; waits if there is none.
@@ -105,6 +141,8 @@ type HeldItem = Arc<Mutex<Option<Bytes>>>;
 /// An attempt to take one item. Dropping the claim puts the item back, unless a call has returned it.
 struct Claim {
     item: HeldItem,
+    /// The value of the claimed key, whether or not the key was deleted.
+    value: Bytes,
     /// Closed when the claim is dropped. No value is ever sent.
     is_wanted: oneshot::Sender<()>,
     task: JoinHandle<Result<()>>,
@@ -113,6 +151,7 @@ struct Claim {
 impl Claim {
     async fn start(client: &Client, layout: Layout, kv: KeyValue) -> Claim {
         let item = HeldItem::default();
+        let value = kv.value.clone();
         let mut deleting = item.clone().lock_owned().await;
         let (is_wanted, mut unwanted) = oneshot::channel::<()>();
         let runtime = &client.core.runtime;
@@ -132,10 +171,10 @@ impl Claim {
                 let _ = unwanted.await;
             }
             put_back(&client, layout, &kv.key, &held).await.inspect_err(|error| {
-                tracing::warn!(key = ?kv.key, %error, "the item of a canceled dequeue may be lost");
+                tracing::warn!(key = ?kv.key, %error, "gave up putting back the item of a canceled dequeue");
             })
         };
-        Claim { item, is_wanted, task: runtime.spawn(work.in_current_span()) }
+        Claim { item, value, is_wanted, task: runtime.spawn(work.in_current_span()) }
     }
 
     /// Returns the item, or `None` if another consumer was faster or the item is back in the queue.

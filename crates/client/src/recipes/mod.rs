@@ -7,6 +7,7 @@ mod queue;
 mod rwlock;
 
 pub use barrier::{Barrier, DoubleBarrier};
+pub use consumer::CloseError;
 pub use queue::{PriorityQueue, Queue};
 pub use rwlock::{RwGuard, RwLock};
 

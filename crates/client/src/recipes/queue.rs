@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use etch_api::pb::mvccpb::KeyValue;
 
-use super::consumer::{Consumer, Layout};
+use super::consumer::{CloseError, Consumer, Layout};
 use super::{create, new_name};
 use crate::bytes::IntoBytes;
 use crate::client::Client;
@@ -69,12 +69,12 @@ impl Queue {
     }
 
     /// Drops the handle, and waits until the item of a canceled [`Queue::dequeue`] is back in the queue.
-    /// After an error, that item may be lost.
+    /// If the item cannot go back, the error contains it.
     ///
     /// # Cancel safety
     ///
     /// Safe to cancel. The item then goes back in the background.
-    pub async fn close(self) -> Result<()> {
+    pub async fn close(self) -> Result<(), CloseError> {
         self.consumer.close().await
     }
 }
@@ -142,12 +142,12 @@ impl PriorityQueue {
     }
 
     /// Drops the handle, and waits until the item of a canceled [`PriorityQueue::dequeue`] is back in
-    /// the queue. After an error, that item may be lost.
+    /// the queue. If the item cannot go back, the error contains it.
     ///
     /// # Cancel safety
     ///
     /// Safe to cancel. The item then goes back in the background.
-    pub async fn close(self) -> Result<()> {
+    pub async fn close(self) -> Result<(), CloseError> {
         self.consumer.close().await
     }
 }

@@ -200,7 +200,8 @@ fn close_tries_again_to_put_a_job_back() {
             let queue = member.queue_after_refusal().await;
             until("the write is repeated", || async { member.writes.load(SeqCst) == 3 }).await;
             member.is_repaired.store(is_repaired, SeqCst);
-            assert_eq!(queue.close().await.is_ok(), is_repaired);
+            let returned = queue.close().await.err().map(|failure| failure.item);
+            assert_eq!(returned, (!is_repaired).then(|| Bytes::from("job")));
             assert_eq!(member.writes.load(SeqCst), if is_repaired { 4 } else { 6 });
         });
     }
