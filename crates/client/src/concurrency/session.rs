@@ -245,6 +245,15 @@ impl Session {
         }
     }
 
+    /// Waits until the lease is certain to outlast `time`. Returns the earliest time at which the
+    /// lease can expire, and its TTL. Fails if the session is lost. Safe to cancel.
+    // Public only for use by `etchctl lock`.
+    #[doc(hidden)]
+    pub async fn deadline_after(&self, time: Instant) -> Result<(Instant, Duration)> {
+        let mut probe = self.0.state().clone()?;
+        self.unless_lost(probe.deadline_after(time)).await
+    }
+
     /// Fails with [`Error::LeaseLost`] if the session is lost.
     pub(super) fn check(&self) -> Result<()> {
         if self.is_lost() { Err(Error::LeaseLost(self.lease())) } else { Ok(()) }

@@ -3,6 +3,7 @@
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
 use futures_core::Stream;
@@ -79,6 +80,21 @@ impl LeaseProbe {
             LeaseStatus::Alive { deadline, .. } if Instant::now() < *deadline => Ok(*deadline),
             LeaseStatus::Lost(error) => Err(error.clone()),
             _ => Err(Error::LeaseLost(self.release.0)),
+        }
+    }
+
+    /// Waits until the lease's deadline is later than `time`, and returns that deadline with the TTL.
+    /// Does not notice that the deadline passes.
+    pub async fn deadline_after(&mut self, time: Instant) -> Result<(Instant, Duration)> {
+        loop {
+            match &*self.status.borrow_and_update() {
+                LeaseStatus::Alive { response, deadline } if *deadline > time => {
+                    return Ok((*deadline, Duration::from_secs(response.ttl.unsigned_abs())));
+                }
+                LeaseStatus::Lost(error) => return Err(error.clone()),
+                _ => {}
+            }
+            self.status.changed().await.map_err(|_| Error::Closed)?;
         }
     }
 }
