@@ -12,6 +12,8 @@ use etch_gotext as go;
 use crate::connect::Parts;
 use crate::display::print;
 use crate::fail::{self, not_connected, text};
+use crate::targets::{Reached, Targets};
+use crate::wait::Attempt;
 use crate::{endpoint, exit, groups};
 
 /// How often the database size is polled for the progress bar.
@@ -28,12 +30,19 @@ pub fn command() -> Command {
 /// Runs `defrag`. Members are defragmented one at a time, so that at most one member is slow.
 pub fn run(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
-    let mut causes = Vec::new();
-    for endpoint in endpoint::all(&parts)? {
-        let client = parts.runtime.block_on(parts.client_of(&endpoint)).map_err(not_connected)?;
+    let targets = Targets::find(&parts).map_err(|attempt| attempt.failure)?;
+    let (mut causes, mut reached) = (Vec::new(), Vec::new());
+    for endpoint in &targets.endpoints {
+        let client = parts.runtime.block_on(parts.client_of(endpoint)).map_err(not_connected)?;
         let client = client.with_timeout(parts.limit);
         let started = Instant::now();
-        let outcome = parts.runtime.block_on(shown(&client, &endpoint));
+        let outcome = parts.runtime.block_on(async {
+            // etcd's response to a defragmentation does not name the member.
+            if targets.has_members() {
+                reached.push(Reached::new(endpoint, &client.status(endpoint).await?));
+            }
+            shown(&client, endpoint).await
+        });
         let took = go::duration(started.elapsed());
         match outcome {
             Ok(_) => {
@@ -43,12 +52,12 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             Err(error) => {
                 let why = text(&error);
                 eprintln!("Failed to defragment etcd member[{endpoint}]. took {took}. ({why})");
-                causes.push(fail::at(&endpoint, &error));
+                causes.push(fail::at(endpoint, &error));
             }
         }
     }
     match causes.is_empty() {
-        true => Ok(()),
+        true => targets.check(&reached).map_err(Attempt::give_up),
         false => Err(Failure::silent(exit::ERROR).because(causes.join("; "))),
     }
 }

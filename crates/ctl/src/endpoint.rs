@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use etch_api::pb::etcdserverpb::AlarmResponse;
 use etch_cli::{Command, Failure, Flag, Matches};
-use etch_client::{Client, Error, EtcdError};
+use etch_client::{Client, Error, EtcdError, HasHeader};
 use etch_gotext as go;
 use futures_util::future::join_all;
 use prost::Message;
@@ -13,6 +13,7 @@ use crate::connect::Parts;
 use crate::display::cluster::{EndpointResponse, Health};
 use crate::fail::{self, not_connected, text};
 use crate::split::{self, EndpointView};
+use crate::targets::{Reached, Targets};
 use crate::wait::{self, Attempt, Wait};
 use crate::{exit, groups};
 
@@ -26,7 +27,7 @@ pub fn command() -> Command {
             "Checks the healthiness of endpoints specified in `--endpoints` flag",
             health,
         )
-        .extension("Fails if the endpoints are in different clusters.\nWith --wait, prints only the last result: when all are healthy, or waiting cannot help.")
+        .extension("Fails if the endpoints are in different clusters, or if --cluster does not reach every voter.\nWith --wait, prints only the last result: when all are healthy, or waiting cannot help.")
         .flags(wait::flags()),
         Command::new(
             "status",
@@ -57,32 +58,6 @@ pub fn cluster_flag() -> Flag {
     Flag::switch("cluster", "use all endpoints from the cluster member list")
 }
 
-/// Returns the endpoints to query: those of `--endpoints`, or with `--cluster` the client URLs of
-/// all members.
-pub fn all(parts: &Parts) -> Result<Vec<String>, Failure> {
-    try_all(parts).map_err(|attempt| attempt.failure)
-}
-
-fn try_all(parts: &Parts) -> Result<Vec<String>, Attempt> {
-    if !parts.matches.is_on("cluster") {
-        return Ok(parts.matches.list("endpoints").to_vec());
-    }
-    let ask = async {
-        let client = Attempt::login(parts.client()).await?.with_timeout(parts.limit);
-        Attempt::call(client.member_list()).await
-    };
-    let answer = parts.runtime.block_on(ask).map_err(|mut attempt| {
-        let Failure { code, text, .. } = &mut attempt.failure;
-        *text = format!("failed to fetch endpoints from etcd cluster member list: {text}");
-        *code = exit::ERROR;
-        attempt
-    })?;
-    Ok(crate::member::status::with_client_urls(answer)?
-        .into_iter()
-        .flat_map(|member| member.client_ur_ls)
-        .collect())
-}
-
 /// The result of a health check.
 struct HealthCheck {
     health: Health,
@@ -90,6 +65,8 @@ struct HealthCheck {
     view: Option<EndpointView>,
     /// The error of a login or call that failed.
     error: Option<Error>,
+    /// The member that has answered.
+    reached: Option<Reached>,
 }
 
 fn health(matches: &Matches) -> Result<(), Failure> {
@@ -98,11 +75,13 @@ fn health(matches: &Matches) -> Result<(), Failure> {
     let mut last = None;
     let verdict = Wait::new(matches).retry(|| {
         last = None;
-        let (checks, views) = last.insert(check_all(&parts, &try_all(&parts)?));
+        let targets = Targets::find(&parts)?;
+        let (checks, views) = last.insert(check_all(&parts, &targets.endpoints));
         if refuses_split && let Some(split) = split::find(&parts, views) {
             return Err(Attempt::new(Failure::new(exit::ERROR, split.text), split.may_be_election));
         }
-        verdict(checks)
+        verdict(checks)?;
+        targets.check(&checks.iter().filter_map(|one| one.reached.clone()).collect::<Vec<_>>())
     });
     let Some((checks, views)) = last else { return verdict };
     parts.display.health(&checks.into_iter().map(|checked| checked.health).collect::<Vec<_>>())?;
@@ -152,7 +131,8 @@ async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> HealthCheck 
     let result = |took, why: String, view, error| {
         let endpoint = endpoint.to_owned();
         let is_healthy = why.is_empty();
-        HealthCheck { health: Health { endpoint, is_healthy, took, error: why }, view, error }
+        let health = Health { endpoint, is_healthy, took, error: why };
+        HealthCheck { health, view, error, reached: None }
     };
     let client = match parts.client_of(endpoint).await {
         Ok(client) => client.with_timeout(parts.limit),
@@ -167,14 +147,17 @@ async fn check(parts: &Parts, endpoint: &str, is_compared: bool) -> HealthCheck 
         return result(took, text(&error), None, Some(error));
     }
     match client.alarm_list().await {
-        Ok(answer) if !is_compared => result(took, alarms(&answer), None, None),
         Ok(answer) => {
-            // Not every user may read the status.
-            let view = match client.status(endpoint).await {
-                Ok(status) => EndpointView::new(endpoint, &status),
-                Err(_) => answer.header.map(|header| EndpointView::of_header(endpoint, header)),
+            let view = match is_compared {
+                // Not every user may read the status.
+                true => match client.status(endpoint).await {
+                    Ok(status) => EndpointView::new(endpoint, &status),
+                    Err(_) => answer.header.map(|header| EndpointView::of_header(endpoint, header)),
+                },
+                false => None,
             };
-            result(took, alarms(&answer), view, None)
+            let reached = Some(Reached::new(endpoint, &answer));
+            HealthCheck { reached, ..result(took, alarms(&answer), view, None) }
         }
         Err(error) => result(took, "Unable to fetch the alarm list".to_owned(), None, Some(error)),
     }
@@ -194,21 +177,35 @@ fn alarms(answer: &AlarmResponse) -> String {
 
 fn status(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
+    let targets = Targets::find(&parts).map_err(|attempt| attempt.failure)?;
     let (list, failed) =
-        each(&parts, "status", async |client, endpoint| client.status(endpoint).await)?;
+        each(&parts, &targets, "status", async |client, endpoint| client.status(endpoint).await)?;
     parts.display.status(&list)?;
     let seen = list.iter().filter_map(|one| EndpointView::new(&one.endpoint, &one.answer));
     split::warn(&parts, &seen.collect::<Vec<_>>());
-    failed.map_or(Ok(()), |failure| Err(Failure { text: String::new(), ..failure }))
+    match failed {
+        Some(failure) => Err(Failure { text: String::new(), ..failure }),
+        None => check_reached(&targets, &list),
+    }
 }
 
 fn hashkv(matches: &Matches) -> Result<(), Failure> {
     let parts = Parts::new(matches)?;
     let revision = parts.matches.number("rev");
-    let (list, failed) =
-        each(&parts, "hash", async |client, endpoint| client.hash_kv(endpoint, revision).await)?;
+    let targets = Targets::find(&parts).map_err(|attempt| attempt.failure)?;
+    let (list, failed) = each(&parts, &targets, "hash", async |client, endpoint| {
+        client.hash_kv(endpoint, revision).await
+    })?;
     parts.display.hashes(&list)?;
-    failed.map_or(Ok(()), Err)
+    failed.map_or_else(|| check_reached(&targets, &list), Err)
+}
+
+fn check_reached<M: HasHeader>(
+    targets: &Targets,
+    list: &[EndpointResponse<M>],
+) -> Result<(), Failure> {
+    let reached: Vec<_> = list.iter().map(|one| Reached::new(&one.endpoint, &one.answer)).collect();
+    targets.check(&reached).map_err(Attempt::give_up)
 }
 
 /// The responses of the endpoints that answered and, if any endpoint failed, a failure with the
@@ -217,13 +214,14 @@ type EndpointResponses<M> = (Vec<EndpointResponse<M>>, Option<Failure>);
 
 fn each<M: Message>(
     parts: &Parts,
+    targets: &Targets,
     what: &str,
     ask: impl AsyncFn(Client, String) -> etch_client::Result<M>,
 ) -> Result<EndpointResponses<M>, Failure> {
     let mut list = Vec::new();
     let mut causes = Vec::new();
     let mut failed = None;
-    for endpoint in all(parts)? {
+    for endpoint in targets.endpoints.iter().cloned() {
         let client = parts.runtime.block_on(parts.client_of(&endpoint)).map_err(not_connected)?;
         let client = client.with_timeout(parts.limit);
         match parts.runtime.block_on(ask(client, endpoint.clone())) {

@@ -53,6 +53,7 @@ mod signals;
 mod snapshot;
 mod split;
 mod surplus;
+mod targets;
 mod terminal;
 mod top;
 mod trace;

@@ -8,6 +8,7 @@ use etch_cli::{Failure, Matches};
 use etch_client::Error;
 use etch_cluster::health::{Finding, Level, View};
 use etch_cluster::{Evidence, Judgment, MemberStatus, ProbeResult, Row, Survey, judge};
+use etch_tls::DialFault;
 use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::timeout;
@@ -46,10 +47,12 @@ pub fn report_once(
 ) -> Result<Report, Failure> {
     let began = Instant::now();
     loop {
-        let (survey, caveat) = take_survey(peers)?;
+        let answers = peers.parts.runtime.block_on(ask_endpoints(peers));
+        let silent = silent_endpoints(peers, &answers);
+        let (survey, caveat) = take_survey(peers, answers)?;
         let etcds = peers.parts.runtime.block_on(ask_etcds(peers, &survey));
         let mut report = report(&survey, &etcds);
-        report.judgment.findings.extend(caveat);
+        report.judgment.findings.extend(caveat.into_iter().chain(silent));
         report.healthy = report.judgment.is_healthy();
         if is_final(&report.judgment) || began.elapsed() >= timeout {
             return Ok(report);
@@ -62,9 +65,11 @@ pub fn report_once(
 ///
 /// A member without a leader may be cut off from the others, so its survey is only the last resort.
 /// It comes with a note that says so.
-fn take_survey(peers: &Peers) -> Result<(Survey, Option<Finding>), Failure> {
+fn take_survey(
+    peers: &Peers,
+    answers: Vec<(&str, etch_client::Result<Survey>)>,
+) -> Result<(Survey, Option<Finding>), Failure> {
     let runtime = &peers.parts.runtime;
-    let answers = runtime.block_on(ask_endpoints(peers));
     let split = split(&answers);
     let of_member = match answers.into_iter().map(|(_, survey)| survey).min_by_key(rank) {
         Some(Ok(survey)) if has_leader(&survey) => return Ok((survey, split)),
@@ -145,6 +150,41 @@ fn split(answers: &[(&str, etch_client::Result<Survey>)]) -> Option<Finding> {
         text: format!("The endpoints {first} and {other} belong to different clusters."),
         advice: "The table shows only one of the clusters. Run this command with each endpoint alone.",
     })
+}
+
+/// Warns of the given endpoints that have not answered. That is no problem of the cluster, because lists
+/// of endpoints often keep former members.
+fn silent_endpoints(
+    peers: &Peers,
+    answers: &[(&str, etch_client::Result<Survey>)],
+) -> Option<Finding> {
+    let matches = &peers.parts.matches;
+    let are_given = matches.is_given("endpoints") || !matches.text("discovery-srv").is_empty();
+    if !are_given || !matches.list("peer-url").is_empty() {
+        return None;
+    }
+    let has_answered = |url: &str| {
+        let mut own = answers.iter().filter(|(asked, _)| *asked == url);
+        own.any(|(_, answer)| !answer.as_ref().is_err_and(is_silence))
+    };
+    let endpoints = peers.parts.endpoints().iter().map(String::as_str);
+    let silent: Vec<&str> = endpoints.filter(|url| !has_answered(url)).collect();
+    (!silent.is_empty()).then(|| Finding {
+        level: Level::Warning,
+        is_emergency: false,
+        member: None,
+        text: format!("No answer has come from these endpoints: {}", silent.join(", ")),
+        advice: "Check that the member runs, and that no firewall blocks its clients. Remove former members from --endpoints.",
+    })
+}
+
+/// Whether an error means that no server has answered. A server that refuses a certificate or a call has answered.
+fn is_silence(error: &Error) -> bool {
+    let is_refusal = |fault: &DialFault| fault.is_permanent() || *fault == DialFault::NotServing;
+    match error.unreachable() {
+        Some((_, faults)) => !faults.iter().any(is_refusal),
+        None => matches!(error, Error::Deadline { .. } | Error::Unknown(_)),
+    }
 }
 
 fn one_sided_view() -> Finding {

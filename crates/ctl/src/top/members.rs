@@ -17,9 +17,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::sample::{Id, MemberCounters, id, sum};
 use crate::connect::Parts;
-use crate::endpoint;
 use crate::fail;
+use crate::targets::{Reached, Targets};
 use crate::usage::is_unknown;
+use crate::wait::Attempt;
 
 /// The message for a member that has not answered twice in a row: it is new, has just come back, or
 /// shares a load-balanced endpoint with other members.
@@ -31,15 +32,15 @@ enum TopError {
     /// The connection or the request has failed.
     #[error("{0}")]
     Failed(String),
-    /// The server does not implement `Top`.
+    /// The server with this member ID does not implement `Top`.
     #[error(
         "{0}: this server does not count requests by key, user or client: it is etcd. \
     Its metrics have them by method (grpc_server_handled_total), and `etchctl usage` shows its large prefixes"
     )]
-    Unsupported(String),
-    /// The member has request counting turned off.
+    Unsupported(String, u64),
+    /// The member with this ID has request counting turned off.
     #[error("{0}: this member does not count requests: it runs with --usage-depth=0")]
-    CountingOff(String),
+    CountingOff(String, u64),
     /// The response has not arrived yet.
     #[error("{0}: no answer yet")]
     Pending(String),
@@ -67,6 +68,7 @@ struct Endpoint<'p> {
 /// Polls all endpoints in rounds, and keeps their latest counters.
 pub struct Members<'p> {
     parts: &'p Parts,
+    targets: Targets,
     endpoints: Vec<Endpoint<'p>>,
     answers: MemberCounters,
     names: Names,
@@ -77,9 +79,11 @@ pub struct Members<'p> {
 impl<'p> Members<'p> {
     /// Creates a poller for the endpoints that the flags select. Sends no `Top` request yet.
     pub fn new(parts: &'p Parts) -> Result<Self, Failure> {
-        let endpoints = endpoint::all(parts)?.into_iter().map(Endpoint::new).collect();
+        let targets = Targets::find(parts).map_err(|attempt| attempt.failure)?;
+        let endpoints = targets.endpoints.iter().cloned().map(Endpoint::new).collect();
         Ok(Self {
             parts,
+            targets,
             endpoints,
             answers: MemberCounters::default(),
             names: Names::default(),
@@ -141,6 +145,29 @@ impl<'p> Members<'p> {
         });
         let once = once.map(|endpoint| format!("{}: {ONCE}", endpoint.name));
         self.failures().into_iter().chain(once).collect()
+    }
+
+    /// Fails if `--cluster` has not reached every voter in the last round.
+    pub fn check_reached(&self) -> Result<(), Failure> {
+        self.targets.check(&self.reached()).map_err(Attempt::give_up)
+    }
+
+    /// Returns a message for each member that `--cluster` has not reached in the last round.
+    pub fn missed(&self) -> Vec<String> {
+        self.targets.missed(&self.reached()).map(|(_, why)| why).collect()
+    }
+
+    fn reached(&self) -> Vec<Reached> {
+        let reached = |endpoint: &Endpoint<'_>| {
+            let member_id = match endpoint.answered {
+                Ok((_, id)) | Err(TopError::Unsupported(_, id) | TopError::CountingOff(_, id)) => {
+                    id
+                }
+                Err(TopError::Failed(_) | TopError::Pending(_)) => return None,
+            };
+            Some(Reached { endpoint: endpoint.name.clone(), member_id })
+        };
+        self.endpoints.iter().filter_map(reached).collect()
     }
 }
 
@@ -212,9 +239,12 @@ async fn ask(parts: &Parts, name: String, client: Option<Client>, names: Names) 
         },
     };
     let answer = match client.top(&name).await {
-        Ok(answer) if answer.total.is_none() => Err(TopError::CountingOff(name)),
+        Ok(answer) if answer.total.is_none() => Err(TopError::CountingOff(name, id(&answer).1)),
         Ok(answer) => Ok(answer),
-        Err(error) if is_unknown(&error) => Err(TopError::Unsupported(name)),
+        Err(error) if is_unknown(&error) => {
+            let header = client.status(&name).await.ok().and_then(|status| status.header);
+            Err(TopError::Unsupported(name, header.map_or(0, |header| header.member_id)))
+        }
         Err(error) => Err(TopError::Failed(fail::at(&name, &error))),
     };
     (Some(client), answer)

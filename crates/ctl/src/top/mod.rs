@@ -61,7 +61,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         if !is_live {
             let answer = measure(&mut members, interval).await?;
             view.members = members.names(interval.is_zero());
-            return parts.display.top(&answer, &view);
+            parts.display.top(&answer, &view)?;
+            return members.check_reached();
         }
         tokio::select! {
             biased;
@@ -106,7 +107,7 @@ async fn live(
         members.pause(interval).await;
         members.ask(Duration::MAX).await;
         view.members = members.names(false);
-        draw(view, members.between().as_ref(), &members.left_out())?;
+        draw(view, members.between().as_ref(), &[members.left_out(), members.missed()].concat())?;
     }
 }
 
