@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Whether SIGINT and SIGTERM end the process at once. The signal handlers read this flag.
 pub static END_THE_PROCESS: AtomicBool = AtomicBool::new(true);
 
+/// Whether SIGHUP ends the first process of a container at once. Its signal handler reads this flag.
+pub static HANGUP_ENDS_THE_PROCESS: AtomicBool = AtomicBool::new(true);
+
 /// Declares that the caller handles SIGINT and SIGTERM from now on.
 pub fn answered() {
     END_THE_PROCESS.store(false, Ordering::SeqCst);

@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 
 use crate::connect::Ctl;
 use crate::fail::failed;
-use crate::lock::{close, leave, signals, unless_told};
+use crate::lock::{close, deleted, leave, signals, unless_told};
 use crate::signals::Signals;
 use crate::{bad_args, exit, groups, words};
 
@@ -74,6 +74,9 @@ async fn campaign(
     tokio::select! {
         () = signals.wait() => {}
         _ = session.lost() => return Err(expired()),
+        () = deleted(&ctl.client, leadership.key()), if ctl.matches.program.has_own_name() => {
+            return Err(Failure::new(exit::ERROR, "the leadership was lost (its key was deleted)"));
+        }
     }
     leave(ctl, leadership.resign()).await
 }

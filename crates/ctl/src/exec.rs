@@ -9,11 +9,12 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{anyhow, bail};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
+use serde::{Deserialize, Serialize};
 
 use crate::{exit, words};
 
 /// The failure of a child process.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChildError {
     /// The error message, worded as in Go's `os/exec`.
     pub why: String,

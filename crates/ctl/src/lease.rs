@@ -1,7 +1,7 @@
 //! `lease`: grant, revoke, timetolive, list, keep-alive.
 
 use etch_cli::{Command, Failure, Flag, Matches};
-use etch_client::EtcdError;
+use etch_client::{Error, EtcdError};
 use etch_gotext as go;
 
 use crate::connect::Ctl;
@@ -98,26 +98,29 @@ fn keep_alive_run(matches: &Matches) -> Result<(), Failure> {
     ctl.run(keep(&ctl, id))
 }
 
-/// Keeps a lease alive until it is gone.
+/// Keeps a lease alive until it is lost. That is a failure, except under the name `etcdctl`.
 async fn keep(ctl: &Ctl, id: i64) -> Result<(), Failure> {
-    match ctl.client.lease_keep_alive(id).await {
+    let why = match ctl.client.lease_keep_alive(id).await {
         Ok(mut kept) => {
             ctl.display.kept_alive(kept.first())?;
-            while let Some(answer) = kept.next().await {
-                match answer {
+            loop {
+                match kept.next().await.unwrap_or(Err(Error::LeaseLost(id))) {
                     Ok(answer) => ctl.display.kept_alive(&answer)?,
-                    Err(_) => break,
+                    Err(error) => break error,
                 }
             }
         }
-        Err(error) if error.is(EtcdError::LeaseNotFound) => {}
+        Err(error) if error.is(EtcdError::LeaseNotFound) => error,
         Err(error) => return Err(bad_connection(error)),
-    }
+    };
     if ctl.display.format == Format::Simple {
         let text = format!("lease {} expired or revoked.\n", hexadecimal(id));
         print(text.as_bytes())?;
     }
-    Ok(())
+    match ctl.matches.program.has_own_name() {
+        true => Err(failed_to("keep the lease alive", why)),
+        false => Ok(()),
+    }
 }
 
 /// Parses a hexadecimal lease ID.

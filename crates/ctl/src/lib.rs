@@ -71,6 +71,7 @@ use etch_cli::{Failure, Program, Streams};
 
 pub use connect::Ctl;
 pub use defrag::run as defrag;
+pub use lock::guard::{NAME as LOCK_GUARD_NAME, run as run_lock_guard};
 pub use options::global_flags;
 pub use program::program;
 

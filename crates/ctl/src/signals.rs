@@ -27,9 +27,14 @@ impl Signals {
 
     /// Waits for SIGINT or SIGTERM.
     pub async fn wait(&mut self) {
+        self.next().await;
+    }
+
+    /// Waits for SIGINT or SIGTERM, and returns the signal's number.
+    pub async fn next(&mut self) -> i32 {
         tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => SIGINT,
+            _ = self.terminate.recv() => SIGTERM,
         }
     }
 }

@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     let component = part(&args);
     let checked = match component {
-        Component::Ctl(..) | Component::Help => Ok(()),
+        Component::Ctl(..) | Component::LockGuard | Component::Help => Ok(()),
         Component::Server => text::check_arguments().and_then(|()| text::check_variables("")),
         Component::Archive(_) => {
             text::check_arguments().and_then(|()| text::check_variables("archive-"))
@@ -55,6 +55,10 @@ fn main() -> ExitCode {
                 ctl::program(name),
                 std::env::args_os().skip(skip),
             ));
+        }
+        Component::LockGuard => {
+            memory::allow_huge_pages();
+            return ExitCode::from(etch_ctl::run_lock_guard());
         }
         Component::Proxy(name, words) => {
             prepare_service();
@@ -98,6 +102,8 @@ enum Component<'a> {
     /// `etchctl`, with the program name for help and messages, and the number of arguments to skip.
     /// The tool reads the remaining arguments as raw bytes, since keys need not be UTF-8.
     Ctl(&'static str, usize),
+    /// The process that `etchctl lock` starts to run its command.
+    LockGuard,
     /// `gateway` or `grpc-proxy`: the program's name for help and messages, and all arguments.
     Proxy(&'static str, &'a [String]),
 }
@@ -111,6 +117,7 @@ fn part(args: &[String]) -> Component<'_> {
     let name = tools.into_iter().find(|tool| name.starts_with(*tool)).unwrap_or(name);
     let words = args.get(1..).unwrap_or_default();
     match (name, words.first().map_or("", String::as_str)) {
+        (etch_ctl::LOCK_GUARD_NAME, _) => Component::LockGuard,
         ("etcdutl", _) => Component::Utl("etcdutl", words),
         ("etchutl", _) => Component::Utl("etchutl", words),
         (_, "utl") => Component::Utl("etch utl", &words[1..]),

@@ -8,7 +8,7 @@ use std::process::{self, ExitCode};
 use std::sync::atomic::AtomicBool;
 use std::thread;
 
-use etch_cli::signals::END_THE_PROCESS;
+use etch_cli::signals::{END_THE_PROCESS, HANGUP_ENDS_THE_PROCESS, is_ignored};
 use rustix::process::{WaitOptions, wait};
 use signal_hook::consts::signal::{
     SIGABRT, SIGALRM, SIGCHLD, SIGHUP, SIGINT, SIGIO, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2,
@@ -31,12 +31,16 @@ pub fn as_in_go() {
     for signal in IGNORED {
         let _ = register(signal, &NOTICED);
     }
+    // If the parent has left SIGCHLD ignored, the kernel would discard the exit statuses of children.
+    let _ = register(SIGCHLD, &NOTICED);
     if is_first() {
+        if is_ignored(SIGHUP) != Some(true) {
+            let _ = register_conditional_shutdown(SIGHUP, 128 + SIGHUP, &HANGUP_ENDS_THE_PROCESS);
+        }
         // Go treats the first two signals as a crash, and reports the others as a shell does.
         for (signal, status, condition) in [
             (SIGABRT, 2, &ALWAYS),
             (SIGQUIT, 2, &ALWAYS),
-            (SIGHUP, 128 + SIGHUP, &ALWAYS),
             (SIGINT, 128 + SIGINT, &END_THE_PROCESS),
             (SIGTERM, 128 + SIGTERM, &END_THE_PROCESS),
         ] {

@@ -1,136 +1,183 @@
-//! The command that runs under a lock, and how it is stopped when the lock is lost.
-//!
-//! The command stays in the tool's process group, so that Ctrl-C and `timeout` reach it. The group
-//! can also contain the caller's shell, so the command's processes are found by their parents.
+//! Runs a command under a lock: starts the [guard](super::guard), and tells it of renewals, signals
+//! and the loss of the lock.
 
 use std::ffi::OsString;
-use std::fs;
-use std::os::unix::process::ExitStatusExt as _;
-use std::process::ExitStatus;
-use std::time::{Duration, Instant};
+use std::fs::{self, File};
+use std::future::pending;
+use std::io::{BufRead as _, BufReader};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{self, Command};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::{env, io};
 
-use rustix::io::retry_on_intr;
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
-use tokio::sync::watch;
+use etch_cli::Failure;
+use etch_cli::signals::{HANGUP_ENDS_THE_PROCESS, is_ignored};
+use etch_client::concurrency::Session;
+use signal_hook::consts::{SIGHUP, SIGINT};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use crate::exec::{self, ChildError};
+use super::guard::{self, Deadline, Order, Report, Start, send};
+use super::tree::{Exit, Tree};
+use super::{lost, unless_told};
+use crate::exec::ChildError;
+use crate::exit;
+use crate::signals::Signals;
 
-/// The time between SIGTERM and SIGKILL.
-const TERM_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long SIGKILL is repeated. A process survives it if it belongs to another user, or waits for
-/// a hung disk.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often [`Job::stop`] looks for processes that are left.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// A running command with its descendants.
-///
-/// A job reaps all children of this process, so nothing else in the process may wait for a child.
+/// A command that runs under a guard.
 pub struct Job {
-    command: Pid,
-    /// The command's status, once the command has exited.
-    status: watch::Receiver<Option<ExitStatus>>,
-    /// The descendants that this process had before the command, such as the `tee` of the shell's
-    /// `> >(tee log)`.
-    inherited: Vec<Pid>,
+    /// The guard with its descendants.
+    tree: Tree,
+    socket: UnixStream,
+    guard_exited: Arc<Notify>,
+    /// The lease's deadline that the guard knows.
+    expiry: Instant,
+    /// `None` if SIGHUP is ignored.
+    hangups: Option<Signal>,
 }
 
 impl Job {
-    /// Starts the command in `words` with extra environment variables.
-    pub fn start(
+    /// Starts the command in `words` with extra environment variables. If the lease is about to end,
+    /// waits for a renewal first.
+    pub async fn start(
+        session: &Session,
         words: &[String],
         variables: Vec<(&'static str, OsString)>,
-    ) -> Result<Self, ChildError> {
-        // A process whose parent has exited then becomes our child, and can still be found. If a
-        // sandbox forbids the call, only such processes are missed.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::process::set_child_subreaper(Some(getpid()));
-        let inherited = descendants(&[]);
-        let command = Pid::from_child(&exec::start(words, variables)?);
-        let (exited, status) = watch::channel(None);
-        tokio::task::spawn_blocking(move || {
-            while let Ok(Some((pid, status))) = retry_on_intr(|| wait(WaitOptions::empty())) {
-                if pid == command {
-                    exited.send_replace(Some(ExitStatus::from_raw(status.as_raw())));
+        signals: &mut Signals,
+    ) -> Result<Self, Failure> {
+        let mut expiry = Instant::now();
+        let renewed = async {
+            loop {
+                let (later, ttl) = session.deadline_after(expiry).await.map_err(lost)?;
+                expiry = later;
+                let deadline = Deadline::new(later.into_std(), ttl);
+                if !deadline.is_due() {
+                    return Ok(deadline);
                 }
             }
-        });
-        Ok(Self { command, status, inherited })
+        };
+        let deadline = unless_told(signals, renewed).await?;
+        let job = Self::spawn_guard(variables, expiry).map_err(|error| {
+            Failure::new(exit::ERROR, format!("cannot start {}: {}", guard::NAME, error.why))
+        })?;
+        send(&job.socket, &Start { words: words.to_vec(), deadline });
+        Ok(job)
     }
 
-    /// Waits until the command exits. Its descendants may keep running.
-    pub async fn wait(&mut self) -> Result<(), ChildError> {
-        match self.status.wait_for(Option::is_some).await.map(|status| *status) {
-            Ok(Some(status)) => exec::judge(status),
-            _ => Err(ChildError::new("wait: no child processes")),
-        }
+    fn spawn_guard(
+        variables: Vec<(&'static str, OsString)>,
+        expiry: Instant,
+    ) -> Result<Self, ChildError> {
+        let hangups = catch_hangups().map_err(ChildError::new)?;
+        let (socket, guards_end) = UnixStream::pair().map_err(ChildError::new)?;
+        let spawn = move || {
+            let mut command = Command::new(this_program());
+            command.arg0(guard::NAME).envs(variables).stdin(OwnedFd::from(guards_end));
+            command.spawn().map_err(ChildError::new)
+        };
+        let guard_exited = Arc::new(Notify::new());
+        let exited = Arc::clone(&guard_exited);
+        let tree = Tree::start(spawn, move |exit| {
+            if matches!(exit, Exit::Root(_)) {
+                exited.notify_one();
+            }
+        })?;
+        Ok(Self { tree, socket, guard_exited, expiry, hangups })
     }
 
-    /// Sends SIGTERM to the command and its descendants, and SIGKILL to those that are left after
-    /// 5 s. Returns the processes that have survived both signals.
-    pub async fn stop(&self) -> Vec<Pid> {
-        // SIGTERM is sent only once, so that a signal handler can run commands that clean up.
-        signal_all(&self.processes(), Signal::TERM);
-        let began = Instant::now();
+    /// Waits until the command has ended, and returns its result. Fails if the lock was lost, which
+    /// the completion of `deleted` also means.
+    pub async fn finish(
+        mut self,
+        session: &Session,
+        deleted: impl Future<Output = ()>,
+        signals: &mut Signals,
+    ) -> Result<Result<(), ChildError>, Failure> {
+        let mut deleted = std::pin::pin!(deleted);
+        let mut loss = None;
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let left = self.processes();
-            let waited = began.elapsed();
-            if waited >= TERM_TIMEOUT {
-                signal_all(&left, Signal::KILL);
-            }
-            if left.is_empty() || waited >= TERM_TIMEOUT + KILL_TIMEOUT {
-                return left;
-            }
+            let order = tokio::select! {
+                () = self.guard_exited.notified() => break,
+                renewal = session.deadline_after(self.expiry), if loss.is_none() => match renewal {
+                    Ok((expiry, ttl)) => {
+                        self.expiry = expiry;
+                        Order::Extend(Deadline::new(expiry.into_std(), ttl))
+                    }
+                    Err(_) => {
+                        loss = Some(EXPIRED);
+                        Order::Stop
+                    }
+                },
+                () = &mut deleted, if loss.is_none() => {
+                    loss = Some("its key was deleted");
+                    Order::Stop
+                }
+                number = signals.next() => Order::Signaled(needs_copy(number).then_some(number)),
+                () = next_hangup(&mut self.hangups) => Order::Signaled(Some(SIGHUP)),
+            };
+            send(&self.socket, &order);
         }
-    }
-
-    /// Returns the job's processes. Parents come before their children, so that a shell has its
-    /// signal before it could start the next step of its script.
-    fn processes(&self) -> Vec<Pid> {
-        let mut processes = descendants(&self.inherited);
-        if self.status.borrow().is_none() && !processes.contains(&self.command) {
-            processes.insert(0, self.command);
-        }
-        processes
-    }
-}
-
-fn signal_all(processes: &[Pid], signal: Signal) {
-    for &pid in processes {
-        // The process may have exited. The caller finds those that cannot be signaled again.
-        let _ = kill_process(pid, signal);
+        let report = BufReader::new(&self.socket).lines().next().and_then(Result::ok);
+        let text = match report.and_then(|line| serde_json::from_str(&line).ok()) {
+            // After a pause of the machine, the command may have run to its end without the lock.
+            Some(Report::Ended(_)) if session.is_lost() => {
+                format!("the lock was lost ({EXPIRED}); the command has ended")
+            }
+            Some(Report::Ended(result)) => return Ok(result),
+            Some(Report::Stopped(left)) => {
+                format!("the lock was lost ({}); {}", loss.unwrap_or(EXPIRED), outcome(&left))
+            }
+            None => format!("{} was killed; {}", guard::NAME, outcome(&self.tree.kill())),
+        };
+        Err(Failure::new(exit::ERROR, text))
     }
 }
 
-/// Returns the descendants of this process, parents first, without the processes in `except` and
-/// their descendants.
-fn descendants(except: &[Pid]) -> Vec<Pid> {
-    let mut unvisited = parents().unwrap_or_default();
-    unvisited.retain(|(pid, _)| !except.contains(pid));
-    let mut found = vec![getpid()];
-    let mut next = 0;
-    while let Some(&parent) = found.get(next) {
-        found.extend(unvisited.extract_if(.., |(_, of)| *of == parent).map(|(pid, _)| pid));
-        next += 1;
+/// The reason for the loss of a lock whose lease has ended, or was not renewed in time.
+const EXPIRED: &str = "session expired";
+
+fn outcome(survivors: &[i32]) -> String {
+    let survivors: Vec<String> = survivors.iter().map(i32::to_string).collect();
+    match survivors.is_empty() {
+        true => "the command was stopped".to_owned(),
+        false => format!("these processes could not be stopped: {}", survivors.join(", ")),
     }
-    found.split_off(1)
 }
 
-/// Returns each process with its parent, or `None` on a system without Linux's `/proc`.
-fn parents() -> Option<Vec<(Pid, Pid)>> {
-    let parse = |text: &str| Pid::from_raw(text.parse().ok()?);
-    // In the `/proc` of another PID namespace, the numbers mean other processes.
-    if parse(fs::read_link("/proc/self").ok()?.to_str()?)? != getpid() {
-        return None;
+/// Returns whether a signal for the tool must be passed on. A terminal sends Ctrl-C to the command too.
+/// A container without a terminal gets Ctrl-C only at its first process.
+fn needs_copy(signal: i32) -> bool {
+    signal != SIGINT || (process::id() == 1 && File::open("/dev/tty").is_err())
+}
+
+/// Starts catching SIGHUP, unless it may be ignored, as it is under `nohup`.
+fn catch_hangups() -> io::Result<Option<Signal>> {
+    if is_ignored(SIGHUP) != Some(false) {
+        return Ok(None);
     }
-    let with_parent = |entry: fs::DirEntry| {
-        let pid = parse(entry.file_name().to_str()?)?;
-        // The format is `PID (NAME) STATE PARENT ...`, and the name may contain any bytes.
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        Some((pid, parse(stat.rsplit_once(')')?.1.split_whitespace().nth(1)?)?))
-    };
-    // Lossy: a process that has exited meanwhile, or is hidden from us, cannot be signaled anyway.
-    Some(fs::read_dir("/proc").ok()?.flatten().filter_map(with_parent).collect())
+    let hangups = signal(SignalKind::hangup())?;
+    HANGUP_ENDS_THE_PROCESS.store(false, Ordering::SeqCst);
+    Ok(Some(hangups))
+}
+
+async fn next_hangup(hangups: &mut Option<Signal>) {
+    match hangups {
+        Some(hangups) => _ = hangups.recv().await,
+        None => pending().await,
+    }
+}
+
+/// Returns a path that starts this program. Linux's link works even if an upgrade has replaced the
+/// file during the wait for the lock. A chroot may have no `/proc`.
+fn this_program() -> PathBuf {
+    const LINK: &str = "/proc/self/exe";
+    if fs::read_link(LINK).is_ok() {
+        return LINK.into();
+    }
+    env::current_exe().unwrap_or_else(|_| env::args_os().next().unwrap_or_default().into())
 }

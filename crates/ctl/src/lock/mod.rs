@@ -1,6 +1,8 @@
 //! `lock`: holds a lock until a signal arrives, or while a child command runs.
 
+pub mod guard;
 mod job;
+mod tree;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -9,17 +11,18 @@ use std::time::Duration;
 
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::concurrency::{Guard, Mutex, Session};
-use etch_client::{Client, Error};
+use etch_client::{Bytes, Client, Error};
 
 use self::job::Job;
 use crate::connect::Ctl;
-use crate::exec::ChildError;
 use crate::fail::failed;
 use crate::signals::Signals;
 use crate::{bad_args, exit, groups, log, words};
 
-const LOST: &str = "If the lock is lost, the command gets SIGTERM, and SIGKILL 5 s later. On Linux, so do its descendants.
-The exit status is then 1. Set --ttl above the longest outage that the command should survive.";
+const LOST: &str = "SIGTERM and SIGHUP are passed on to the command, and the lock is held until the command has ended.
+If the lock is about to expire or is lost, or if this tool is killed, the command gets SIGTERM and then SIGKILL.
+On Linux, so do its descendants. After the loss of the lock, the exit status is 1.
+Set --ttl to at least twice the longest outage that the command should survive, plus a few seconds.";
 
 /// Returns the definition of the `lock` command.
 pub fn command() -> Command {
@@ -102,7 +105,7 @@ async fn hold(
     let mutex = Mutex::exclusive(session, words::bytes(name));
     let guard = unless_told(signals, async { mutex.lock().await.map_err(lost) }).await?;
     if !command.is_empty() {
-        return run_under(ctl, session, guard, command).await;
+        return run_under(ctl, session, guard, command, signals).await;
     }
     let held = async { ctl.client.get(guard.key()).await.map_err(failed) };
     let held = unless_told(signals, held).await?;
@@ -113,7 +116,7 @@ async fn hold(
     tokio::select! {
         () = signals.wait() => {}
         _ = session.lost() => return Err(Failure::new(exit::ERROR, "session expired")),
-        () = deleted(&ctl.client, &guard) => {
+        () = deleted(&ctl.client, guard.key()) => {
             // The key also goes with its lease, for which etcdctl has its own message.
             let client = ctl.client.with_timeout(ctl.limit());
             let lease = client.lease_time_to_live(session.lease()).await;
@@ -148,47 +151,30 @@ async fn run_under(
     session: &Session,
     guard: Guard,
     command: &[String],
+    signals: &mut Signals,
 ) -> Result<(), Failure> {
     let key = OsString::from_vec(guard.key().to_vec());
     let revision = guard.header().revision.to_string();
     let variables = vec![("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.into())];
-    let failure = |ended: ChildError| Failure::new(ended.code, ended.why);
-    let mut job = Job::start(command, variables).map_err(failure)?;
-    let ended = tokio::select! {
-        // After a pause of this process, the command may have run to its end without the lock.
-        biased;
-        _ = session.lost() => return Err(stop(&job, "session expired").await),
-        ended = job.wait() => ended,
-        () = deleted(&ctl.client, &guard) => return Err(stop(&job, "its key was deleted").await),
-    };
+    let job = Job::start(session, command, variables, signals).await?;
+    let ended = job.finish(session, deleted(&ctl.client, guard.key()), signals).await?;
     let unlocked = release(ctl, session, guard).await;
-    ended.map_err(failure)?;
+    ended.map_err(|ended| Failure::new(ended.code, ended.why))?;
     unlocked
 }
 
-/// Resolves when the lock's key is gone. The session notices a revoked lease only at its next
-/// renewal, and a deleted key not at all.
-async fn deleted(client: &Client, guard: &Guard) {
-    let mut updates = client.follow_prefix(guard.key());
+/// Resolves when the key of a lock or an election is gone. The session notices a revoked lease only at
+/// its next renewal, and a deleted key not at all.
+pub async fn deleted(client: &Client, key: &Bytes) {
+    let mut updates = client.follow_prefix(key);
     let mut keys = BTreeMap::new();
     while let Some(update) = updates.next().await {
         // The stream tries again after an error, and the lease's deadline holds meanwhile.
         let Ok(update) = update else { continue };
         update.apply_to(&mut keys);
-        if !keys.contains_key(guard.key()) {
+        if !keys.contains_key(key) {
             return;
         }
     }
     std::future::pending().await
-}
-
-/// Stops the command of a lock that is lost for the reason `why`, and returns the failure.
-async fn stop(job: &Job, why: &str) -> Failure {
-    let left: Vec<String> =
-        job.stop().await.iter().map(|pid| pid.as_raw_nonzero().to_string()).collect();
-    let outcome = match left.is_empty() {
-        true => "the command was stopped".to_owned(),
-        false => format!("these processes could not be stopped: {}", left.join(", ")),
-    };
-    Failure::new(exit::ERROR, format!("the lock was lost ({why}); {outcome}"))
 }
