@@ -198,9 +198,15 @@ func (w *writer) victim() string {
 	return victim
 }
 
+// wipeOne starts one member without its data. With other IDs, the state `new` and the whole list, that member would
+// wait for the other members to be installed again, as etcd does.
 func (w *writer) wipeOne() {
 	victim := w.victim()
-	settings := oneOf(w, "list=$ALL state=existing", "list=$ALL state=new", "list="+victim+" state=new")
+	choices := []string{"list=$ALL state=existing", "list=" + victim + " state=new"}
+	if w.token != "" {
+		choices = append(choices, "list=$ALL state=new token="+w.token)
+	}
+	settings := oneOf(w, choices...)
 	w.say("kill %s; wipe %[1]s; set %[1]s %s; start %[1]s; check $ALL", victim, settings)
 }
 
