@@ -71,6 +71,9 @@ var exceptions = []struct {
 	{"A voter has [lost its data]", func(r refusal) bool {
 		return strings.Contains(r.message, "it has lost the log that it voted on")
 	}},
+	{"`etcdctl` 3.4 has restored the data with another `--wal-dir`", func(r refusal) bool {
+		return strings.Contains(r.message, "there is no WAL in") && r.tool == "etcdctl-3.4"
+	}},
 }
 
 // needsJudge is false if etch has ended well without a refusal, which satisfies both rules whatever etcd does.

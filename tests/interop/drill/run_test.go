@@ -52,6 +52,8 @@ type refusal struct {
 	voters int
 	// isCopy says that the data directory was copied from another machine.
 	isCopy bool
+	// tool has made the last restore.
+	tool string
 }
 
 type machine struct {
@@ -82,9 +84,9 @@ type run struct {
 	kept map[string][]string
 	// wantsBackup says that the operator wants the data of the backup, and has not written anything since.
 	wantsBackup bool
-	// restored has the machines of the last restore.
-	restored string
-	voters   int
+	// restored has the machines of the last restore, and restoredBy its tool.
+	restored, restoredBy string
+	voters               int
 	// depth counts the remedies that are in progress.
 	depth int
 }
@@ -186,7 +188,7 @@ func (r *run) remedy(m *machine) error {
 	if steps == "" || len(r.refusals) == mostRefusals {
 		return fmt.Errorf("%w: member %s, without advice that helps: %s", errExited, m.number, message)
 	}
-	r.refusals = append(r.refusals, refusal{message, r.checks, r.voters, m.isCopy})
+	r.refusals = append(r.refusals, refusal{message, r.checks, r.voters, m.isCopy, r.restoredBy})
 	r.depth++
 	defer func() { r.depth-- }()
 	r.note(fmt.Sprintf("member %s refuses: %s", m.number, message))

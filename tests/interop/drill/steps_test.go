@@ -129,7 +129,7 @@ func (r *run) do(s step) error {
 		r.kept["backup"] = slices.Clone(r.expected)
 		return each(r.save)
 	case "restore":
-		r.restored = s.machines
+		r.restored, r.restoredBy = s.machines, s.options["tool"]
 		return each(func(m *machine) error { return r.restore(m, s.options) })
 	case "add":
 		return each(func(m *machine) error { return r.add(m, s.options["learner"] == "on") })
