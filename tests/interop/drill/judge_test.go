@@ -76,6 +76,10 @@ var exceptions = []struct {
 	}},
 }
 
+// gaps are the exceptions to the second rule, as parts of their rows in differences.md. etch ends as badly as etcd there,
+// so the scripts avoid these cases.
+var gaps = []string{"etch can miss the mistake if a member that lists only itself"}
+
 // needsJudge is false if etch has ended well without a refusal, which satisfies both rules whatever etcd does.
 func (etch end) needsJudge() bool { return etch.failure != nil || len(etch.refusals) > 0 }
 
@@ -140,10 +144,14 @@ func report(t *testing.T, script string, etcd, etch end) {
 
 func TestDrillExceptionsAreDocumented(t *testing.T) {
 	page := harness.FileText(t, filepath.Join(harness.Repository, "docs/reference/differences.md"))
+	rows := slices.Clone(gaps)
 	for _, exception := range exceptions {
-		isRow := func(line string) bool { return strings.HasPrefix(line, "| ") && strings.Contains(line, exception.row) }
+		rows = append(rows, exception.row)
+	}
+	for _, row := range rows {
+		isRow := func(line string) bool { return strings.HasPrefix(line, "| ") && strings.Contains(line, row) }
 		if !slices.ContainsFunc(strings.Split(page, "\n"), isRow) {
-			t.Errorf("differences.md has no row with %q", exception.row)
+			t.Errorf("differences.md has no row with %q", row)
 		}
 	}
 }

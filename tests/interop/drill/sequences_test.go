@@ -173,7 +173,8 @@ func (w *writer) force() {
 		w.token = ""
 	}
 	w.members = survivor
-	w.say("$END $ALL; set $ALL force; start $ALL; set $ALL force=off; check $ALL")
+	// After a kill, etcd's recovery often loses the last write, and etcd could not judge the later episodes.
+	w.say("%s $ALL; set $ALL force; start $ALL; set $ALL force=off; check $ALL", oneOf(w, "stop", "stop", "stop", "kill"))
 	if w.IntN(3) == 0 {
 		w.restart()
 	}
@@ -235,7 +236,7 @@ func (w *writer) forceBesideQuorum() {
 
 func (w *writer) forgetForce() {
 	survivor := w.members[:1]
-	w.say("kill $ALL")
+	w.say("stop $ALL")
 	w.members, w.token = survivor, ""
 	w.say("set $ALL force; start $ALL; check $ALL")
 	w.growTo(2 + w.IntN(2))
@@ -246,10 +247,13 @@ func (w *writer) restartRemoved() {
 	w.say("$END %s; remove %[1]s; start %[1]s; check $ALL", w.victim())
 }
 
+// restoreWithoutFlags makes each member a cluster of its own. The last member to start lists all members: see `gaps`.
 func (w *writer) restoreWithoutFlags() {
 	w.growTo(2)
 	w.backUp()
-	w.say("$END $ALL; wipe $ALL; restore $ALL $TOOL; expect backup; start $ALL; check $ALL")
+	last := w.anyOf(w.members)
+	w.say("$END $ALL; wipe $ALL; restore $ALL $TOOL; expect backup")
+	w.say("set %s list=$ALL; start %s; start %[1]s; check $ALL", last, without(w.members, last))
 }
 
 func (w *writer) restoreWithWrongWALDir() {
