@@ -112,10 +112,9 @@ fn the_newest_that_the_log_knows_of() {
     assert_eq!(load(&[note(1, 10), note(3, 20)]), Some(snapshot(3, 20)));
     assert_eq!(load(&[note(1, 10), note(3, 30)]), Some(snapshot(1, 10)), "the term counts too");
     assert_eq!(load(&[]), None);
-    assert_eq!(parse_name(&snaps.snapshots().unwrap()[0]).unwrap().1, 10);
     assert_eq!(snaps.purge(3).unwrap().len(), 1);
     assert_eq!(load(&[note(1, 10), note(2, 30)]), Some(snapshot(2, 30)));
-    assert_eq!(parse_name(&snaps.snapshots().unwrap()[0]).unwrap().1, 20);
+    assert_eq!(load(&[note(1, 10)]), None, "the oldest file is gone");
     assert!(snaps.purge(0).unwrap().is_empty());
 }
 
