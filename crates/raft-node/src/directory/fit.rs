@@ -56,7 +56,9 @@ pub(super) fn fit(database: &Database, log: &Log) -> Fit {
         return Fit::Plausible;
     }
     // With --force-new-cluster, releases before 3.7 can replace applied entries with entries of a later term.
-    if logged < stored || (logged > stored && stored > 0 && database.has_version(7)) {
+    let conflicts = logged < stored || (logged > stored && database.has_version(7));
+    // A damaged log may be read from the start of a segment, where the term is unknown.
+    if conflicts && logged > 0 && stored > 0 {
         let evidence = format!(
             "entry {applied} has term {logged} in the log, and term {stored} in the database"
         );
