@@ -81,11 +81,11 @@ func TestUnwritableDivergedMarker(t *testing.T) {
 	const msgHeartbeat, outsider = 8, 0xabc
 	c := harness.RunCluster(t, []string{"etch"})
 	s, header := c.Members[0], harness.OK[*clientv3.PutResponse](t)(c.Client(t).Put(harness.Timeout(), "a", "1")).Header
-	marker := obstruct(t, s, "diverged")
+	obstruct(t, s, "diverged.tmp")
 	// The member may exit before it answers.
 	_ = c.PostMessage(t, header, outsider, harness.Join(harness.Varint(1, msgHeartbeat), harness.Varint(4, header.RaftTerm)))
 	failsWith(t, s, "has diverged from its cluster: member abc")
-	s.Says(t, "failed to write file", marker)
+	s.Says(t, "failed to write file", s.Dir+"/member/diverged")
 }
 
 // TestUnwritableOutvotedMarker: the member with the wrong data still refuses its clients.
@@ -94,10 +94,8 @@ func TestUnwritableOutvotedMarker(t *testing.T) {
 	c := harness.Outvote(t, []string{"etch", "etch", "etch"})
 	s := c.Members[0]
 	s.Stop(t, syscall.SIGTERM)
-	// A directory would count as the marker, and a broken link does not.
-	marker := s.Dir + "/member/outvoted"
-	harness.Fine(t, os.RemoveAll(marker))
-	harness.Fine(t, os.Symlink("missing/file", marker))
+	harness.Fine(t, os.RemoveAll(s.Dir+"/member/outvoted"))
+	obstruct(t, s, "outvoted.tmp")
 	s.Launch(t)
 	s.Says(t, "failed to store the result of a comparison")
 	c.Finds(t, 0, "all other voters agree", true)

@@ -21,7 +21,7 @@ func failsForVoter(t *testing.T, endpoint, reason string) {
 	for _, command := range clusterCommands {
 		o.Soon(command+" --cluster", lastLine("Error: --cluster has not reached every voter\nCause: .*"+reason+".*", 1))
 	}
-	asEtcd.Soon("endpoint health --cluster", "Warning: .*"+reason+".*\n"+harness.Succeeds)
+	asEtcd.Soon("endpoint health --cluster", "Warning: .*"+reason+".*\n(Warning: .*\n)*"+harness.Succeeds)
 }
 
 func TestClusterFlagFailsForAVoterThatHasNeverStarted(t *testing.T) {
