@@ -113,7 +113,21 @@ func (c *oddClient) send(t testing.TB, name string) {
 		isDone = err == nil
 	}
 	if isDone && isLogged {
+		if txn, isTxn := request.(*pb.TxnRequest); isTxn {
+			clearNegativeRevisions(txn)
+		}
 		c.logged = append(c.logged, request)
+	}
+}
+
+// clearNegativeRevisions does what etch does before it proposes a transaction, since etcd would refuse them as compacted.
+func clearNegativeRevisions(txn *pb.TxnRequest) {
+	for _, op := range slices.Concat(txn.Success, txn.Failure) {
+		if read := op.GetRequestRange(); read != nil {
+			read.Revision = max(read.Revision, 0)
+		} else if nested := op.GetRequestTxn(); nested != nil {
+			clearNegativeRevisions(nested)
+		}
 	}
 }
 
