@@ -648,7 +648,7 @@ static UNSAFE: &[Flag] = &[
     flag(
         "force-new-cluster",
         Switch(|c| &mut c.force_new_cluster),
-        "Remove all other members from the cluster, and keep the data of this member. Use this flag to recover from a lost quorum. If the previous start had the flag too, the flag is ignored, unless the cluster has two voters and the other voter does not answer, or this member is a copy at another peer URL.",
+        "Remove all other members from the cluster, and keep the data of this member. Use this flag to recover from a lost quorum. If the previous start had the flag too, the flag is ignored, unless the cluster has two voters, or a voter and a learner, and the other member does not answer, or this member is a copy at another peer URL.",
     ),
     flag(
         "unsafe-no-fsync",

@@ -242,6 +242,13 @@ pub fn may_run_at(config: &Config, stored: &[String]) -> bool {
     stored.iter().filter_map(|url| Url::parse(url).ok()).any(is_ours)
 }
 
+/// Whether one of the `stored` peer URLs may be an advertised URL, with a host name in place of the address or the reverse.
+pub(crate) fn may_resolve_to(config: &Config, stored: &[String]) -> bool {
+    let advertised = &config.initial_advertise_peer_urls;
+    let mut urls = stored.iter().filter_map(|url| Url::parse(url).ok());
+    urls.any(|url| advertised.iter().any(|own| may_resolve_alike(own, &url)))
+}
+
 /// Whether two URLs differ only in that one has a host name and the other an address.
 fn may_resolve_alike(a: &Url, b: &Url) -> bool {
     let is_address = |host: &str| host.parse::<IpAddr>().is_ok();

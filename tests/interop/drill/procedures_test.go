@@ -75,6 +75,8 @@ var procedures = []struct {
 	{"pacemaker/same-survivor-twice", works, two + `lead 2; check 12
 		kill 2; stop 1; set 1 force; start 1; set 1 force=off; check 1; wipe 2; add 2 learner; lead 2; check 12
 		kill 2; stop 1; set 1 force; start 1; set 1 force=off; check 1; wipe 2; add 2 learner; check 12`},
+	{"pacemaker/learner-is-lost", works, one + `stop 1; set 1 force; start 1; add 2 learner unstarted
+		stop 1; start 1; check 1; add 2 learner; check 12`},
 	// A node that stops cleanly leaves the cluster first, and the last node starts with the flag.
 	{"pacemaker/clean-stops", works, two + `lead 1
 		remove 2; check 1; stop 1; set 1 force; start 1; wipe 2; add 2 learner; lead 1; check 12

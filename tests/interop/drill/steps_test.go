@@ -52,8 +52,9 @@ var options = map[string][]string{
 	// Restores the backup. Without `list`, the tool gets no member flags. It gets --wal-dir if the member has that
 	// setting, unless `wal-dir` says otherwise.
 	"restore": {"tool", "list", "token", "wal-dir"},
-	// Adds a member, and starts it with the settings from the answer. A learner is then promoted.
-	"add": {"learner"},
+	// Adds a member, and starts it with the settings from the answer. A learner is then promoted. With `unstarted`,
+	// the member is only added.
+	"add": {"learner", "unstarted"},
 	// Removes a member if the cluster has it, and ends its process.
 	"remove": nil,
 	// Stores the member's real peer URL.
@@ -132,7 +133,7 @@ func (r *run) do(s step) error {
 		r.restored, r.restoredBy = s.machines, s.options["tool"]
 		return each(func(m *machine) error { return r.restore(m, s.options) })
 	case "add":
-		return each(func(m *machine) error { return r.add(m, s.options["learner"] == "on") })
+		return each(func(m *machine) error { return r.add(m, s.options) })
 	case "remove":
 		return each(r.remove)
 	case "update":
@@ -355,7 +356,8 @@ func (r *run) remove(m *machine) error {
 	return cmp.Or(err, r.stop(m, syscall.SIGKILL))
 }
 
-func (r *run) add(m *machine, isLearner bool) error {
+func (r *run) add(m *machine, options map[string]string) error {
+	isLearner := options["learner"] == "on"
 	home, err := r.change(m, func(context.Context, pb.ClusterClient, *pb.Member) error { return nil })
 	if err != nil {
 		return err
@@ -379,6 +381,9 @@ func (r *run) add(m *machine, isLearner bool) error {
 		if err := r.await(other, func() error { return other.listOrAdd(m, isLearner) }); err != nil {
 			return err
 		}
+	}
+	if options["unstarted"] == "on" {
+		return nil
 	}
 	m.settings["list"], m.settings["state"] = list+m.number, "existing"
 	r.launch(m)

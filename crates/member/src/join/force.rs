@@ -14,10 +14,11 @@ use etch_os::log_info;
 use etch_os::logging::Logger;
 use etch_raft_node::Identity;
 use etch_state::members::Member;
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::ask::{self, Peers};
-use crate::report::may_run_at;
+use crate::report::{may_resolve_to, may_run_at};
 
 /// The members that a recovery removes.
 pub struct Removal<'a> {
@@ -46,13 +47,23 @@ pub(super) async fn may_force_again(
     removal: &Removal<'_>,
     partner: Option<&Member>,
 ) -> bool {
-    if removal.is_copy(config) {
-        return true;
+    let Identity { member: us, cluster } = removal.identity;
+    let timeout = Duration::from_millis(config.request_timeout_ms());
+    let ask = async |urls: &[String]| {
+        let answer = ask::members(peers, urls, timeout).await.ok();
+        answer.filter(|answer| answer.cluster == cluster).map(|answer| answer.members)
+    };
+    let may_be_ours = |urls: &[String]| may_run_at(config, urls) || may_resolve_to(config, urls);
+    if removal.is_copy(config) && !may_be_ours(removal.own_urls) {
+        // The member may have moved. Its new URL is then stored only at the other members.
+        let lists = join_all(removal.urls.chunks(1).map(ask)).await;
+        let mut rows = lists.iter().flatten().flatten();
+        if !rows.any(|row| row.id == us && may_be_ours(&row.peer_urls)) {
+            return true;
+        }
     }
     let Some(partner) = partner else { return false };
-    let timeout = Duration::from_millis(config.request_timeout_ms());
-    let answer = ask::members(peers, &partner.peer_urls, timeout).await;
-    !answer.is_ok_and(|answer| answer.cluster == removal.identity.cluster)
+    ask(&partner.peer_urls).await.is_none()
 }
 
 /// See [`super::check_no_quorum`].

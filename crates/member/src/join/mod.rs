@@ -106,7 +106,7 @@ pub fn check_no_quorum(
 }
 
 /// Whether to obey a `--force-new-cluster` that the previous start had too. It is obeyed on a copy at another peer URL,
-/// and if the only other voter, the `partner`, is silent. It blocks while the partner is asked.
+/// and if the member's `partner` is silent. It blocks while the other members are asked.
 ///
 /// # Errors
 /// The request cannot be made.

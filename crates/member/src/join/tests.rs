@@ -293,6 +293,10 @@ fn a_repeated_force_is_obeyed_beside_a_silent_partner_and_on_a_copy() {
     assert!(!is_obeyed("a", "b", answering("b", 7, &rows("b"))), "the partner has recovered");
     assert!(!is_obeyed("a", "", FakePeers::default()), "the others may have newer writes");
     assert!(is_obeyed("copy", "", answering("bc", 7, &rows("abc"))));
+    let mut updated = rows("abc");
+    updated[0].peer_urls = vec!["http://moved:1".into()];
+    assert!(!is_obeyed("moved", "", answering("c", 7, &updated)), "the others know the new URL");
+    assert!(!is_obeyed("10.0.0.1", "", FakePeers::default()), "the address may be that of `a`");
 }
 
 #[test]

@@ -19,8 +19,8 @@ use super::{Identity, MemberParts, RecoverError, Recovery, conf_change};
 use crate::directory::{Purpose, Report};
 
 /// Decides whether `--force-new-cluster` is obeyed (`true`), ignored (`false`) or refused. It gets the member, the
-/// members that would be removed, and the member's partner: the other voter, if the cluster has exactly these two voters
-/// at the end of the log. Such a cluster has acknowledged no write that this member lacks.
+/// members that would be removed, and the member's partner. That is the other voter if the cluster has two voters at the
+/// end of the log, or the only learner of a sole voter. Such a cluster has acknowledged no write that this member lacks.
 pub(super) type ForceCheck<'a> =
     &'a dyn Fn(Identity, &Member, &[Member], Option<&Member>) -> anyhow::Result<bool>;
 
@@ -63,8 +63,11 @@ impl Recovery {
         let others = members.iter().filter(|id| *id != us);
         let removed: Vec<Member> = others.map(|id| record(id, state, entries)).collect();
         let voters: Vec<&Member> = removed.iter().filter(|other| members.votes(other.id)).collect();
-        let is_pair = voters.len() == 1 && members.votes(us) && own_removals.is_empty();
-        let partner = voters.first().copied().filter(|_| is_pair);
+        let partner = match (&voters[..], &removed[..]) {
+            _ if !members.votes(us) || !own_removals.is_empty() => None,
+            (&[only], _) | ([], [only]) => Some(only),
+            _ => None,
+        };
         let is_obeyed = may_force(identity, &record(us, state, entries), &removed, partner);
         if !is_obeyed.map_err(|e| RecoverError::Refused(e.to_string()))? {
             return report.allows(Purpose::Start).map(|()| None);
