@@ -103,6 +103,13 @@ func (d *directory) withOlderDatabase() string {
 	return newer
 }
 
+// servedByOldEtcd lets etcd 3.4 write to a restore by etcdutl. That release leaves the restore's term in the database.
+func (d *directory) servedByOldEtcd() {
+	old := harness.OldEtcd(d.t, "3.4")
+	d.log = d.restore(harness.Programs["etcdutl"], d.backup(old))
+	d.write(old, "new", 1)
+}
+
 // refused stands for the value that a command gives if it must fail.
 const refused = ""
 
@@ -212,6 +219,19 @@ func directoryKinds() []directoryKind {
 			newest := slices.Max(harness.OK[[]string](d.t)(filepath.Glob(d.at("snap/*.snap"))))
 			copyOver(d.t, newer, d.at("snap/"+strings.Split(filepath.Base(newest), "-")[1]+".db"))
 		}),
+		usable("a restore on which etcd 3.4 has served", "new", func(d *directory) {
+			d.servedByOldEtcd()
+			// etcd 3.4 does not count the entries of this start as applied.
+			d.write("etcd-3.4", "", 0)
+		}),
+		{
+			name: "a backup of term 1 that etcdctl 3.4 has restored", code: "old-restore",
+			start: "saved", recover: "saved", read: "saved", salvage: "saved",
+			prepare: func(d *directory) {
+				d.servedByOldEtcd()
+				d.log = d.restore(harness.OldEtcdctl(d.t), d.backup("etcd-3.4"), "--initial-cluster-token=other")
+			},
+		},
 		restoredByOldTool("etch"),
 		restoredByOldTool("etcd-3.4"),
 		restoredByOldTool("etcd-3.5"),

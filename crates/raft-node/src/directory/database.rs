@@ -27,6 +27,8 @@ pub struct Database {
     pub(crate) members: Members,
     /// The voters in the database's copy of raft's configuration.
     pub(super) noted_voters: Vec<u64>,
+    /// Whether a member in the table has published its client URLs. A restore by `etcdutl` or `etchutl` writes none.
+    pub(super) has_run: bool,
     /// Whether a restore has written the database, and no member has used it since.
     pub(crate) is_freshly_restored: bool,
 }
@@ -41,6 +43,7 @@ impl Database {
         let (term, stamp) = (offline::term(&snapshot)?, snapshot.stamp());
         // Lossy: a damaged table is no evidence against the log. The caller finds the damage when it loads the state.
         let members = Members::load(&snapshot).unwrap_or_default();
+        let has_run = members.iter().any(Member::has_run);
         // Keys and the cluster version come from a leader, and the first leader has term 2.
         let has_data = || {
             members.version().is_some()
@@ -49,7 +52,8 @@ impl Database {
         Ok(Self {
             path: path.into(),
             applied: offline::consistent_index(&snapshot)?,
-            is_freshly_restored: term == restore::TERM && stamp.is_none() && has_data(),
+            is_freshly_restored: term == restore::TERM && stamp.is_none() && !has_run && has_data(),
+            has_run,
             noted_voters: offline::noted_voters(&snapshot),
             snapshot: Some(snapshot),
             term,

@@ -48,7 +48,9 @@ pub(super) fn fit(database: &Database, log: &Log) -> Fit {
     }
     let stored = database.term;
     let is_log_of_restore = (log.start.index(), logged) == (applied, restore::TERM);
-    if is_log_of_restore && stored != restore::TERM && database.stamp.is_none() {
+    // etcd 3.4 leaves the term of an earlier restore unchanged.
+    let has_old_table = stored != restore::TERM || database.has_run;
+    if is_log_of_restore && has_old_table && database.stamp.is_none() {
         return Fit::RestoredByOldTool;
     }
     // etcd 3.4 maintains neither the term nor the members in the database.
