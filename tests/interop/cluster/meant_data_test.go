@@ -161,3 +161,13 @@ func TestNoEmptyClusterBehindALink(t *testing.T) {
 	s.Start(t)
 	hasKey(t, s, "a")
 }
+
+// `mv restored/member DIR/` gives this layout if DIR does not exist.
+func TestNoEmptyClusterOnTheContentsOfMember(t *testing.T) {
+	t.Parallel()
+	s := dataAt(t, filepath.Join(t.TempDir(), "restored"))
+	moved := filepath.Join(t.TempDir(), "data")
+	harness.Fine(t, os.Rename(filepath.Join(s.Dir, "member"), moved))
+	s.Dir = moved
+	harness.Refuses(t, s, "has the database snap/db")
+}

@@ -57,7 +57,8 @@ impl Recovery {
     }
 
     /// Fails if [another directory](Recovery::data_elsewhere) has the [data that was meant](Recovery::check_not_meant).
-    /// A directory that is unreadable or locked does not count.
+    /// A directory that is unreadable or locked does not count. Also fails if the contents of `member` are in the data
+    /// directory itself.
     pub fn check_no_data_nearby(
         &self,
         disk: &dyn Disk,
@@ -65,7 +66,17 @@ impl Recovery {
     ) -> Result<(), RecoverError> {
         let found = self.data_elsewhere(disk).into_iter();
         let mut free = found.filter(|dir| Self::of_data_dir(dir).lock(disk).is_ok());
-        free.try_for_each(|dir| self.check_not_meant(disk, &dir, peer_urls))
+        free.try_for_each(|dir| self.check_not_meant(disk, &dir, peer_urls))?;
+        let own = parent(self.member_dir());
+        // Lossy: an unreadable directory is no evidence of data.
+        if !disk.exists(&own.join("snap/db")).unwrap_or(false) {
+            return Ok(());
+        }
+        let dir = own.display();
+        Err(RecoverError::Refused(format!(
+            "{dir} has the database snap/db, but not in the directory `member`. To use that data, move snap and wal from \
+             {dir} to {dir}/member. To create an empty cluster instead, first move that data to another place"
+        )))
     }
 
     /// Fails if `found`, which no server uses, has the data that was meant for this member.
