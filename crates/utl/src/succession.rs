@@ -1,12 +1,14 @@
 //! Whether one snapshot continues another, so that `etchctl backup` may delete the older one.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use etch_disk::backend::open_read_only;
+use etch_disk::backend::{Snapshot, open_read_only};
 use etch_state::copies::History;
 use etch_state::members::Members;
 use etch_state::offline;
+use etch_state::raise::LastRaise;
 
 use crate::files;
 
@@ -27,7 +29,30 @@ pub fn discontinuity(old: &Path, new: &Path) -> io::Result<Option<String>> {
     if before > now {
         return Ok(Some(format!("has revision {before}, and the new snapshot only {now}")));
     }
+    // A raise compacts the history, and so hides which writes were lost.
+    if LastRaise::read(&new, now)?.revision > before {
+        return Ok(Some("is from before a restore or recovery".into()));
+    }
     // An emptied server keeps its ID, and can pass the old revision between two backups.
-    let continues = offline::has_last_writes(&new, &old, before)?;
+    let continues =
+        offline::has_last_writes(&new, &old, before)? && has_earlier_keys(&old, &new, before)?;
     Ok((!continues).then(|| "has writes that the new snapshot lacks".into()))
+}
+
+/// Whether `old`, which is at `revision`, has the keys that `new` claims to have created by then. No compaction removes
+/// this evidence. At most 1,000 keys are compared.
+fn has_earlier_keys(old: &Snapshot, new: &Snapshot, revision: i64) -> io::Result<bool> {
+    const COMPARED: usize = 1000;
+    let mut missing = BTreeSet::new();
+    offline::live_keys(new, &mut |kv| {
+        if kv.created <= revision && missing.len() < COMPARED {
+            missing.insert((kv.created, kv.key.to_vec()));
+        }
+        Ok(())
+    })?;
+    offline::live_keys(old, &mut |kv| {
+        missing.remove(&(kv.created, kv.key.to_vec()));
+        Ok(())
+    })?;
+    Ok(missing.is_empty())
 }

@@ -165,9 +165,15 @@ func TestBackupKeepsWhatItCannotReplace(t *testing.T) {
 		put("c 1", "c 2")
 	})
 
+	setsAside("has writes that the new snapshot lacks", "c", func() {
+		emptyServer(t, s)
+		put("e 1", "e 2", "e 3", "c 1")
+		o.Once("compaction --physical 5", harness.Succeeds)
+	})
+
 	// Compactions and deletions are no loss of data.
 	dir := t.TempDir()
-	for _, line := range []string{"put d 1", "del d", "compaction --physical 5", "put c 3", "compaction --physical 6"} {
+	for _, line := range []string{"put d 1", "del d", "compaction --physical 7", "put c 3", "compaction --physical 8"} {
 		o.Once(line, harness.Succeeds)
 		o.Once("backup "+dir, harness.Succeeds)
 	}
@@ -176,5 +182,10 @@ func TestBackupKeepsWhatItCannotReplace(t *testing.T) {
 	if files := harness.FilesIn(t, dir); len(files) > 0 {
 		t.Error(files)
 	}
+	setsAside("is from before a restore or recovery", "c", func() {
+		s.Stop(t, syscall.SIGTERM)
+		harness.RunWithInput(t, s, "utl recover "+s.Dir, "", 0, "")
+		s.Start(t)
+	})
 	setsAside("is of another cluster", "c", func() { o.Endpoints = other.OwnEndpoint() })
 }
