@@ -74,14 +74,17 @@ func TestGrpcProxyUsesNoMemberOfAnotherCluster(t *testing.T) {
 
 func TestGrpcProxyFollowsARestoreOnFewerMachines(t *testing.T) {
 	t.Parallel()
-	c := harness.RunCluster(t, []string{"etch", "etch", "etch"})
+	c := harness.RunCluster(t, []string{"etch", "etch", "etch"}, "--bcrypt-cost=4")
 	harness.PutAll(t, c.Client(t), "k=saved")
+	// The members then tell the proxy their revision only in a refused watch.
+	c.EnableAuth(t, "secret")
+	c.Access.Username, c.Access.Password = "root", "secret"
 	snapshot := harness.SavedSnapshot(t, c.ClientOf(t, c.Endpoints()[0]))
 	proxy := harness.StartGrpcProxy(t, "--threads=1", "--endpoints", strings.Join(c.Endpoints(), ","))
 	for _, endpoint := range c.Endpoints() {
 		proxy.Await(t, `"connected with an endpoint","address":"`+endpoint)
 	}
-	client := proxy.Client(t)
+	client := c.ClientOf(t, proxy.Addr)
 	harness.PutAll(t, client, "later=only in the old cluster")
 	counts := func(what string, want int64) {
 		harness.Until(t, what, func() error {

@@ -3,6 +3,7 @@
 //!
 //! After a restore on fewer machines, no majority may ever answer again. So the proxy also follows a
 //! minority that has a raised revision, if all other endpoints are silent. A majority that returns wins again.
+//! The first cluster of a new proxy needs no raised revision.
 
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ impl ClusterIds {
         }
         let count = self.latest.iter().filter(|(_, latest)| *latest == Some(id)).count();
         if 2 * count <= self.latest.len() {
-            if self.agreed.is_none() || !is_raised_revision(revision, self.revision) {
+            if self.agreed.is_some() && !is_raised_revision(revision, self.revision) {
                 return false;
             }
             // After a break, the proxy's own network may have failed, and this endpoint is only the first to return.
@@ -155,6 +156,13 @@ mod tests {
         assert_eq!(after(&returned), Some(7));
         let again = [9, 12, 14].map(|second| (second, 0, 8, RAISED));
         assert_eq!(after(&[&returned[..], &again].concat()), Some(8));
+    }
+
+    #[test]
+    fn a_new_proxy_keeps_the_only_cluster_that_answers() {
+        let alone = [(0, 0, 7, 5), (3, 0, 7, 5), (5, 0, 7, 5), (6, 1, 8, 1)];
+        assert_eq!(agreed_in_time(3, &alone), Some(7));
+        assert_eq!(agreed_in_time(3, &[&alone[..], &[(7, 2, 8, 1)]].concat()), Some(8));
     }
 
     #[test]

@@ -168,10 +168,16 @@ async fn identify_by_watch(
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let call = channel.call(Method::Watch.path(), metadata, None);
     call.send(request.encode_to_vec().into());
-    match call.next(usize::MAX).await {
-        Ok(message) => Ok(message.and_then(|message| WatchResponse::decode(message).ok()?.header)),
-        Err(Failed::Refused(status)) if is_denial(&status) => Ok(None),
-        Err(failed) => Err(failed),
+    loop {
+        let response = match call.next(usize::MAX).await {
+            Ok(message) => message.and_then(|message| WatchResponse::decode(message).ok()),
+            Err(Failed::Refused(status)) if is_denial(&status) => None,
+            Err(failed) => return Err(failed),
+        };
+        // A notice can come first, and its header has no revision.
+        if response.as_ref().is_none_or(|response| response.created) {
+            return Ok(response.and_then(|response| response.header));
+        }
     }
 }
 
