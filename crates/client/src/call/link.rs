@@ -130,7 +130,7 @@ impl<Q: Message + Send + 'static, A: Message + Default + Send + 'static> Link<Q,
         if let State::Up(_, Responses { address, .. }) = &mut self.state
             && let Err(error) = self.core.check_cluster(header, address).await
         {
-            let is_transient = self.core.has_cluster_elsewhere(address);
+            let is_transient = Box::pin(self.core.has_cluster_elsewhere(address)).await;
             self.suspect_endpoint();
             return Err(if is_transient { Error::Unknown(error.to_string()) } else { error });
         }

@@ -106,9 +106,19 @@ impl Core {
         }
     }
 
-    /// Whether a stream that has met another cluster at `address` may continue at another endpoint.
-    pub fn has_cluster_elsewhere(&self, address: &str) -> bool {
-        self.cluster.is_elsewhere(address, &self.voters())
+    /// Whether a stream that has met another cluster at `address` may continue at another endpoint. A client
+    /// with a fixed ID does not follow a restore on fewer machines, so its streams must end after such a restore.
+    pub async fn has_cluster_elsewhere(&self, address: &str) -> bool {
+        if !self.cluster.is_elsewhere(address, &self.voters()) {
+            return false;
+        }
+        let is_replaced =
+            async || self.cluster.depends_on_silence(&self.survey(|_| true).await, &self.voters());
+        if !is_replaced().await {
+            return true;
+        }
+        sleep(RECONNECT_TIME).await;
+        !is_replaced().await
     }
 
     /// Spawns a task that asks the endpoints until a majority has confirmed or corrected the first ID.
