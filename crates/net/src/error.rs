@@ -14,6 +14,8 @@ pub struct Error {
 pub(crate) enum Cause {
     /// A name server has answered that the name has no such record.
     NoSuchHost,
+    /// A name server has not answered in time.
+    SilentNameServer,
     /// The process has no file descriptor left.
     OutOfFiles,
     /// Connecting to the target host itself failed, as opposed to a name server or proxy.

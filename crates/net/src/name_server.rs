@@ -11,6 +11,7 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use crate::Error;
 use crate::dial::{any_port_for, connect};
+use crate::error::Cause;
 
 /// The UDP payload size that we advertise with EDNS. Answers of this size avoid IP fragmentation.
 const UDP_PAYLOAD: u16 = 1232;
@@ -33,7 +34,7 @@ impl NameServer {
         edns.set_max_payload(UDP_PAYLOAD);
         query.add_query(Query::query(name.clone(), kind)).set_edns(edns);
         let answer = tokio::time::timeout(self.timeout, self.exchange(&query)).await;
-        let answer = answer.map_err(|_| Error::timeout())??;
+        let answer = answer.map_err(|_| Error::new(Cause::SilentNameServer, "i/o timeout"))??;
         // An empty answer from a server that is neither authoritative nor recursive is only a
         // referral to another server.
         let is_referral =

@@ -230,8 +230,9 @@ impl Resolver {
 
     /// Returns the records of the first candidate name that has any.
     ///
-    /// The same host name in a later search domain may be another cluster. So, as in Go, a candidate
-    /// is skipped only if it does not exist, or if all attempts at all name servers have failed.
+    /// The same host name in a later search domain may be another cluster. So a candidate is skipped
+    /// only if it does not exist, or if a name server has refused it in the last attempt. If all name
+    /// servers are silent, the lookup fails.
     ///
     /// A name server can overtake a slow one only with the records of the same candidate.
     async fn lookup(
@@ -244,6 +245,7 @@ impl Resolver {
         for candidate in candidates {
             match self.query(name, candidate, kind).await {
                 Ok(records) => return Ok(records),
+                Err(error) if is_silence(&error) => return Err(error),
                 // A failed name server explains more than a name that does not exist.
                 Err(error) if failure.as_ref().is_none_or(is_absent) => failure = Some(error),
                 Err(_) => {}
@@ -281,7 +283,10 @@ impl Resolver {
             };
             match errors.iter().position(is_absent) {
                 Some(at) => return Err(errors.swap_remove(at)),
-                None if attempt == self.attempts => return Err(errors.swap_remove(0)),
+                None if attempt == self.attempts => {
+                    let answered = errors.iter().position(|error| !is_silence(error));
+                    return Err(errors.swap_remove(answered.unwrap_or(0)));
+                }
                 None => attempt += 1,
             }
         }
@@ -291,6 +296,10 @@ impl Resolver {
 /// Whether a name server has reported that the name does not exist.
 fn is_absent(error: &Error) -> bool {
     error.cause() == Cause::NoSuchHost
+}
+
+fn is_silence(error: &Error) -> bool {
+    error.cause() == Cause::SilentNameServer
 }
 
 /// The A and AAAA records of a name.

@@ -176,8 +176,12 @@ async fn a_failed_query_does_not_lead_to_the_next_search_domain() {
         assert_eq!(found(&resolver(SEARCH, "", &servers), "1234").await, want, "{servers:?}");
     }
     let loses_one = failing("1234.svc.test", 1, None).await;
-    let resolver = resolver(&format!("{SEARCH}options timeout:1"), "", &[loses_one]);
-    assert_eq!(found(&resolver, "1234").await, "10.0.0.1");
+    let loses_all = failing("1234.svc.test", usize::MAX, None).await;
+    for (server, want) in [(loses_one, "10.0.0.1"), (loses_all, "i/o timeout")] {
+        let resolver = resolver(&format!("{SEARCH}options timeout:1"), "", &[server]);
+        let found = found(&resolver, "1234").await;
+        assert!(found.ends_with(want), "{found}");
+    }
 }
 
 /// Starts a name server that answers after `delay`, and reports the name `unknown` as absent.
