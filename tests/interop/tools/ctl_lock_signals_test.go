@@ -16,8 +16,8 @@ import (
 )
 
 // reporter prints its process ID, and then the name of each signal. It ends when the file $DONE exists, or after 100 s.
-const reporter = `for s in TERM HUP INT; do trap "echo $s" $s; done; echo $$
-for i in $(seq 1000); do [ -e "$DONE" ] && exit 7; sleep 0.1 & wait $!; done`
+const reporter = `for s in TERM HUP INT; do trap "echo $s" $s; done; rounds=$(seq 1000); echo $$
+for i in $rounds; do [ -e "$DONE" ] && exit 7; sleep 0.1 & wait $!; done`
 
 // lockedJob is a script under `etcdctl lock`, in a session of its own.
 type lockedJob struct {
@@ -78,10 +78,20 @@ func TestLockPassesSignalsOn(t *testing.T) {
 	t.Run("each arrives once", func(t *testing.T) {
 		t.Parallel()
 		j := startJob(t, 600, reporter)
-		// A terminal sends Ctrl-C to the whole process group.
-		send(t, j, -j.Cmd.Process.Pid, syscall.SIGINT)
-		send(t, j, j.Cmd.Process.Pid, syscall.SIGHUP, syscall.SIGTERM)
+		send(t, j, j.Cmd.Process.Pid, syscall.SIGINT, syscall.SIGHUP, syscall.SIGTERM)
 		expect(t, j, "INT\nHUP\nTERM\n"+ended)
+	})
+	t.Run("Ctrl-C arrives once", func(t *testing.T) {
+		t.Parallel()
+		if _, err := exec.LookPath("script"); err != nil {
+			t.Skip("no script(1) to make a terminal")
+		}
+		j := startJob(t, 600, reporter, "sh", "-c", `TOOL=$0 exec script -qefc 'stty -echo -onlcr; exec "$TOOL" lock --ttl=600 job -- sh -c "$REPORTER"' /dev/null`)
+		j.Say("\x03")
+		j.Await(1)
+		// A second SIGINT from the tool would come before this signal.
+		send(t, j, onlyChild(t, j.Cmd.Process.Pid), syscall.SIGTERM)
+		expect(t, j, "INT\nTERM\nError: exit status 7\n--\n--\nexit status 7")
 	})
 	t.Run("the parent ignores SIGHUP and SIGCHLD", func(t *testing.T) {
 		t.Parallel()
