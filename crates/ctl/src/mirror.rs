@@ -237,6 +237,9 @@ impl Mirror<'_> {
         // Watch during the initial copy, because the source may compact its history meanwhile.
         let mut updates = ReadAhead::new(syncer.updates().await.map_err(failed)?);
         if let Some(pieces) = base {
+            if self.extra == Extra::Delete {
+                self.check_may_delete(source, syncer.revision()).await?;
+            }
             if self.extra != Extra::Keep {
                 self.settle_extra(source, syncer.revision()).await?;
             }
@@ -254,6 +257,30 @@ impl Mirror<'_> {
     fn count(&self, more: u64, bar: &mut Progress) {
         self.done.fetch_add(more, Ordering::Relaxed);
         bar.add(more);
+    }
+
+    /// Fails if `--delete-extra` would delete all copies, or the source's own keys.
+    async fn check_may_delete(&self, source: &Client, revision: i64) -> Result<(), Failure> {
+        let Renaming { from, to } = &self.renaming;
+        let count = |client: &Client, prefix: &Bytes| client.get(prefix).prefix().count_only();
+        let originals = count(source, from).rev(revision).await.map_err(failed)?;
+        let copies = count(&self.target, to).await.map_err(failed)?;
+        let cluster = |response: &GetResponse| response.header.map(|header| header.cluster_id);
+        let is_nested = from != to && from.starts_with(to);
+        let (text, advice) = if originals.count == 0 && copies.count > 0 {
+            (
+                "the source has no key with this prefix, and the destination may have the last copy",
+                "if the source has not lost its data, delete the destination's keys with `etchctl del`",
+            )
+        } else if is_nested && cluster(&originals) == cluster(&copies) {
+            (
+                "the destination has the source's cluster ID, and its prefix contains the source's keys",
+                "give --keep-extra, or another --dest-prefix",
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(exit::ERROR, format!("{text}; nothing was deleted")).because(advice))
     }
 
     /// Deletes or refuses the keys in the destination's prefix that the source lacks at `revision`.

@@ -93,6 +93,32 @@ func TestWatchFailsAtAnEmptiedServer(t *testing.T) {
 	harness.HasParts(t, "watch", watch.End(), "revision has fallen from 3 to 1", "exit status 5")
 }
 
+func TestWatchFailsAfterARestoreOnFewerMachines(t *testing.T) {
+	t.Parallel()
+	c := harness.RunCluster(t, []string{"etch", "etch", "etch"}, "--unsafe-no-fsync")
+	harness.PutAll(t, c.Client(t), "a=1")
+	snapshot := harness.SavedSnapshot(t, c.ClientOf(t, c.Endpoints()[0]))
+	// A watch must have heard from a lost member, which it does not tell.
+	var watches []*harness.Live
+	for range 6 {
+		endpoints := []string{"ETCDCTL_ENDPOINTS=" + strings.Join(c.Endpoints(), ",")}
+		watches = append(watches, harness.StartLive(t, c.Members[0], harness.LinkTo(t, "etchctl"), endpoints, "watch", "a", "--rev=2"))
+	}
+	for _, watch := range watches {
+		watch.Await(3)
+	}
+	for _, member := range c.Members {
+		member.Stop(t, syscall.SIGKILL)
+	}
+	c.Token = "restored"
+	c.RestoreMember(t, 0, harness.AsEtcdutl(t), snapshot, "--initial-cluster="+c.Initial(0), "--bump-revision=1000000000", "--mark-compacted")
+	c.Configure(0, "new", []string{c.Initial(0)})
+	c.Members[0].Start(t)
+	for _, watch := range watches {
+		harness.HasParts(t, "watch", watch.End(), "answered where cluster", "exit status 5")
+	}
+}
+
 func TestWatchSaysThatItsMemberDoesNotServe(t *testing.T) {
 	t.Parallel()
 	c := harness.NewAutoCluster(t, 1)
@@ -125,6 +151,8 @@ func TestMirrorAndExtraKeys(t *testing.T) {
 	for flag, why := range map[string]string{"--keep-extra": "excludes", "--rev=2": "excludes", "--prefix=": "is empty", "--dest-prefix=": "is empty"} {
 		o.Once(mirror+" --delete-extra "+flag, lastLine("Error: .*"+regexp.QuoteMeta(why)+".*", 128))
 	}
+	o.Once(mirror+" --delete-extra --prefix=typo/", lastLine("Error: the source has no key .*; nothing was deleted\nCause: .*", 1))
+	o.Once("make-mirror --prefix=p/ --no-dest-prefix --delete-extra "+from.Endpoint(), lastLine("Error: .* contains the source's keys; .*\nCause: .*", 1))
 	harness.Fine(t, has("other q/a q/b q/c q/e q/f")())
 
 	for _, run := range []struct{ tool, flags, put, want string }{
