@@ -99,13 +99,14 @@ async fn observe(ctl: &Ctl, election: &Election, name: &str) -> Result<(), Failu
     let key = lock_queue::prefix(&words::bytes(name));
     let asked = ctl.client.get(key).count_only().serializable().await.map_err(failed)?;
     let header = asked.header.unwrap_or_default();
+    let observer_lost = || Failure::new(exit::ERROR, "elect: observer lost");
     let mut leaders = election.observe();
     while let Some(leader) = leaders.next().await {
-        let Ok(leader) = leader else { break };
+        let leader = leader.map_err(|error| observer_lost().because(error.to_string()))?;
         let header = pb::ResponseHeader { revision: leader.mod_revision, ..header };
         let header = Some(header);
         let kvs = vec![leader];
         ctl.display.get(&GetResponse { header, kvs, ..Default::default() })?;
     }
-    Err(Failure::new(exit::ERROR, "elect: observer lost"))
+    Err(observer_lost())
 }

@@ -61,8 +61,19 @@ impl Targets {
         let mut members = with_client_urls(answer)?;
         let urls = members.iter().flat_map(|member| member.client_ur_ls.iter().cloned());
         let mut endpoints: Vec<String> = urls.collect();
-        // A gRPC proxy lists itself with the ID 0, which no response has.
-        members.retain(|member| member.id != 0);
+        // A gRPC proxy lists itself with the ID 0, in place of the members.
+        if members.iter().any(|member| member.id == 0) {
+            let failure =
+                Failure::new(exit::ERROR, "--cluster cannot reach the voters through a gRPC proxy");
+            if is_strict {
+                return Err(Attempt::new(
+                    failure.because("give the endpoints of the members"),
+                    false,
+                ));
+            }
+            eprintln!("Warning: {}", failure.text);
+            members.clear();
+        }
         if is_strict && endpoints.iter().any(|url| is_shared(&members, url)) {
             // Such members can be reached only through the endpoints that the user has given.
             endpoints.retain(|url| !is_shared(&members, url));

@@ -49,10 +49,9 @@ fn add_flags() -> Vec<Flag> {
         Flag::text("new-user-password", "", "Supply password from the command line flag"),
         password_file_flag(),
         Flag::switch("no-password", "Create a user without password (CN based auth only)"),
-        Flag::text(
+        Flag::texts(
             "grant-prefix",
-            "",
-            "Also create a role of the same name that reads and writes this prefix, and grant it",
+            "Also create a role of the same name that reads and writes this prefix, and grant it. Can be repeated.",
         )
         .own(),
     ]
@@ -90,13 +89,13 @@ fn add(matches: &Matches) -> Result<(), Failure> {
     } else {
         (given, Some(new_password(matches, given)?))
     };
-    let prefix = matches.text("grant-prefix");
-    if matches.is_given("grant-prefix") && (prefix.is_empty() || name == "root") {
+    let prefixes = matches.list("grant-prefix");
+    if prefixes.iter().any(|prefix| prefix.is_empty() || name == "root") {
         return Err(bad_args("--grant-prefix needs a prefix, and a user other than root"));
     }
     let ctl = Ctl::new(matches)?;
     // Refuse to reuse an existing role of this name, because it may grant more than the prefix.
-    if !prefix.is_empty()
+    if !prefixes.is_empty()
         && ctl.ask(async |client| client.role_list().await)?.roles.iter().any(|role| role == name)
     {
         return Err(bad_args(format!(
@@ -108,25 +107,24 @@ fn add(matches: &Matches) -> Result<(), Failure> {
         None => client.user_add_without_password(name).await,
     })?;
     let mut said = format!("User {name} created\n");
-    if !prefix.is_empty() {
+    if !prefixes.is_empty() {
         let granted = ctl.ask(async |client| {
             client.role_add(name).await?;
-            client
-                .role_grant_permission(
-                    name,
-                    KeySpan::prefix(words::bytes(prefix)),
-                    PermissionType::Readwrite,
-                )
-                .await?;
+            for prefix in prefixes {
+                let keys = KeySpan::prefix(words::bytes(prefix));
+                client.role_grant_permission(name, keys, PermissionType::Readwrite).await?;
+            }
             client.user_grant_role(name, name).await
         });
         granted
             .map_err(|failure| failure.because("the user was created, but may lack its role"))?;
-        said += &format!("Role {name} with the prefix {prefix} is granted to user {name}\n");
+        for prefix in prefixes {
+            said += &format!("Role {name} with the prefix {prefix} is granted to user {name}\n");
+        }
     }
     ctl.display.done(&answer, answer.header.as_ref(), said.as_bytes())?;
     // Without `--grant-prefix`, the command prints only what etcdctl prints.
-    if !prefix.is_empty() {
+    if !prefixes.is_empty() {
         warn_if_auth_is_off(&ctl);
     }
     Ok(())

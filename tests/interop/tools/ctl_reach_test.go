@@ -49,6 +49,24 @@ func TestClusterFlagNeedsAllEndpointsIfMembersShareAURL(t *testing.T) {
 	}
 }
 
+func TestClusterFlagFailsThroughAProxy(t *testing.T) {
+	t.Parallel()
+	o := harness.NewOperator(t, harness.StartGrpcProxy(t, "--endpoints", harness.StartServer(t, "etch").Endpoint()).Addr)
+	for _, command := range clusterCommands {
+		o.Soon(command+" --cluster", lastLine("Error: .* through a gRPC proxy\nCause: .*", 1))
+	}
+	o.Tool = harness.AsEtcdctl(t)
+	o.Soon("endpoint health --cluster", "(?s)Warning: .* through a gRPC proxy\n.*"+harness.Succeeds)
+}
+
+func TestUserGetsEachGrantedPrefix(t *testing.T) {
+	t.Parallel()
+	o := harness.NewOperator(t, harness.StartServer(t, "etch").Endpoint())
+	o.Once("user add shop --no-password --grant-prefix=a/ --grant-prefix=", lastLine("Error: --grant-prefix needs a prefix.*", 128))
+	o.Once("user add shop --no-password --grant-prefix=a/ --grant-prefix=b,c/", harness.Succeeds)
+	o.Once("role get shop", `(?s)prefix a/\).*prefix b,c/\)`)
+}
+
 func TestClusterStatusWarnsOfASilentEndpoint(t *testing.T) {
 	t.Parallel()
 	member := harness.RunCluster(t, []string{"etch"}).Members[0].OwnEndpoint()
