@@ -147,7 +147,7 @@ impl Config {
             if !flag.has_effect || flag.name == "config-file" || ACTIONS.contains(&flag.name) {
                 continue;
             }
-            let given = Some(flag.show(&mut outside)).filter(|_| outside.given.contains(flag.name));
+            let given = outside.given.contains(flag.name).then(|| flag.show(&mut outside));
             let name = variable(flag.name);
             let inherited = env.iter().find(|(key, value)| *key == name && !value.is_empty());
             let (name, value) = match (given, inherited) {
