@@ -65,7 +65,10 @@ test('Put back and Delete refuse a change that was made while their dialog was o
     await answer(page, `${action} anyway`);
     await focused(page, 'price');
     assert.equal(stored('price'), result);
-    await page.locator('main pre').getByText(theirs).waitFor({ state: 'detached' });
+    // The history shows the last value of a deleted key.
+    await (result
+      ? page.locator('main pre').getByText(theirs).waitFor({ state: 'detached' })
+      : page.getByText('This is not the current version.').waitFor());
   }
   await done();
 });

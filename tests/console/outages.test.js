@@ -31,6 +31,7 @@ test('nothing passes for current while the member is down, and every page recove
   await overview.page
     .getByRole('table', { name: 'Busiest clients' })
     .or(overview.page.getByText('There are none'))
+    .first()
     .waitFor();
 
   // The click comes before the next poll can notice the stop.

@@ -93,7 +93,7 @@ func TestOnePasswordFileServesAllPrograms(t *testing.T) {
 	endpoints, path := "--endpoints="+c.Members[0].OwnEndpoint(), harness.File(t, dir, "password", "\ufeff correct horse \r\n\n")
 	harness.ClusterPrints(t, c, 0, "root has this password", "check-auth", endpoints, "--password-file="+path)
 	longer := harness.File(t, dir, "longer", "correct horse\nuser: root\n")
-	harness.ClusterPrints(t, c, 2, "authentication failed", "check-auth", endpoints, "--password-file="+longer)
+	harness.ClusterPrints(t, c, 1, "has several lines", "check-auth", endpoints, "--password-file="+longer)
 	harness.StartGrpcProxy(t, endpoints, "--user=root", "--password-file="+path, "--resolver-prefix=proxies", "--resolver-ttl=60").
 		Await(t, "registered session with lease")
 	i := c.Place(t, "etch")
