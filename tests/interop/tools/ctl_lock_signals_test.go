@@ -17,7 +17,7 @@ import (
 
 // reporter prints its process ID, and then the name of each signal. It ends when the file $DONE exists, or after 100 s.
 const reporter = `for s in TERM HUP INT; do trap "echo $s" $s; done; rounds=$(seq 1000); echo $$
-for i in $rounds; do [ -e "$DONE" ] && exit 7; sleep 0.1 & wait $!; done`
+for i in $rounds; do [ -e "$DONE" ] && exit 7; sleep 0.1 & wait $! 2>/dev/null; done`
 
 // lockedJob is a script under `etcdctl lock`, in a session of its own.
 type lockedJob struct {
