@@ -78,7 +78,8 @@ func TestLockPassesSignalsOn(t *testing.T) {
 	t.Run("each arrives once", func(t *testing.T) {
 		t.Parallel()
 		j := startJob(t, 600, reporter)
-		send(t, j, j.Cmd.Process.Pid, syscall.SIGINT, syscall.SIGHUP, syscall.SIGTERM)
+		send(t, j, -j.Cmd.Process.Pid, syscall.SIGINT)
+		send(t, j, j.Cmd.Process.Pid, syscall.SIGHUP, syscall.SIGTERM)
 		expect(t, j, "INT\nHUP\nTERM\n"+ended)
 	})
 	t.Run("Ctrl-C arrives once", func(t *testing.T) {

@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{self, Command};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::{env, io};
@@ -17,8 +17,6 @@ use std::{env, io};
 use etch_cli::Failure;
 use etch_cli::signals::{HANGUP_ENDS_THE_PROCESS, is_ignored};
 use etch_client::concurrency::Session;
-use rustix::process::getpgrp;
-use rustix::termios::tcgetpgrp;
 use signal_hook::consts::{SIGHUP, SIGINT};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
@@ -151,11 +149,10 @@ fn outcome(survivors: &[i32]) -> String {
     }
 }
 
-/// Returns whether a signal for the tool must be passed on. A terminal sends Ctrl-C to its whole
-/// foreground process group, which includes the command.
+/// Returns whether a signal for the tool must be passed on. A terminal sends Ctrl-C to the command too.
+/// A container without a terminal gets Ctrl-C only at its first process.
 fn needs_copy(signal: i32) -> bool {
-    let is_in_foreground = |terminal: File| tcgetpgrp(terminal) == Ok(getpgrp());
-    signal != SIGINT || !File::open("/dev/tty").is_ok_and(is_in_foreground)
+    signal != SIGINT || (process::id() == 1 && File::open("/dev/tty").is_err())
 }
 
 /// Starts catching SIGHUP, unless it may be ignored, as it is under `nohup`.
