@@ -102,7 +102,8 @@ pub fn check_no_quorum(
     removal: &Removal<'_>,
     log: &Logger,
 ) -> anyhow::Result<()> {
-    block_on(|| force::check_no_quorum(config, client, removal, log))
+    let inquiry = force::Inquiry { config, peers: client, names: &SystemResolver, removal };
+    block_on(|| inquiry.check_no_quorum(log))
 }
 
 /// Whether to obey a `--force-new-cluster` that the previous start had too. It is obeyed on a copy at another peer URL,
@@ -116,7 +117,8 @@ pub fn may_force_again(
     removal: &Removal<'_>,
     partner: Option<&Member>,
 ) -> anyhow::Result<bool> {
-    block_on(async || Ok(force::may_force_again(config, client, removal, partner).await))
+    let inquiry = force::Inquiry { config, peers: client, names: &SystemResolver, removal };
+    block_on(async || Ok(inquiry.may_force_again(partner).await))
 }
 
 /// Refuses a member of a new or restored cluster that has had no leader yet, if a listed member serves alone. It

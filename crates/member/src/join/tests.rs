@@ -241,21 +241,33 @@ fn answering(running: &str, cluster: u64, members: &[Member]) -> FakePeers {
     running.chars().fold(FakePeers::default(), add)
 }
 
-/// Calls `check` with the removal of `b` and `c` by member `a` of cluster 7.
-fn with_removal<T>(check: impl FnOnce(&Removal<'_>) -> T) -> T {
-    check(&Removal {
+/// Calls `check` in the process `name`, for the removal of `b` and `c` by member `a` of cluster 7.
+fn with_removal<T>(
+    name: &str,
+    peers: &FakePeers,
+    check: impl FnOnce(&force::Inquiry<'_, FakePeers, Table>) -> T,
+) -> T {
+    let removal = &Removal {
         identity: Identity { member: 1, cluster: 7 },
         own_urls: &["http://a:1".into()],
         urls: &["http://b:1".into(), "http://c:1".into()],
         is_stored: false,
-    })
+    };
+    let names = &Table { hosts: vec![("a", [10, 0, 0, 1])], ..Table::default() };
+    check(&force::Inquiry { config: &config(name, ""), peers, names, removal })
+}
+
+/// The members `a`, `b` and `c`, after the peer URL of `a` was updated.
+fn after_a_move() -> Vec<Member> {
+    let mut updated = rows("abc");
+    updated[0].peer_urls = vec!["http://moved:1".into()];
+    updated
 }
 
 #[test]
 fn a_recovery_is_refused_only_beside_a_quorum() {
     let check = |name, peers: &FakePeers| {
-        let (config, log) = (config(name, THREE), Logger::discard());
-        with_removal(|removal| run(force::check_no_quorum(&config, peers, removal, &log)))
+        with_removal(name, peers, |it| run(it.check_no_quorum(&Logger::discard())))
     };
     let is_refused = |name, peers: &FakePeers| check(name, peers).is_err();
     for (members, running, wanted) in [
@@ -275,6 +287,7 @@ fn a_recovery_is_refused_only_beside_a_quorum() {
     }
     assert!(!is_refused("a", &answering("bc", 8, &rows("abc"))), "another cluster");
     assert!(!is_refused("copy", &answering("bc", 7, &rows("abc"))), "a copy");
+    assert!(is_refused("moved", &answering("bc", 7, &after_a_move())));
     for (members, cause) in [("abc", "They would stop"), ("bc", "has removed member 1.")] {
         let why = check("a", &answering("bc", 7, &rows(members))).expect_err(members).to_string();
         assert!(why.contains(cause), "{why}");
@@ -284,8 +297,7 @@ fn a_recovery_is_refused_only_beside_a_quorum() {
 #[test]
 fn a_repeated_force_is_obeyed_beside_a_silent_partner_and_on_a_copy() {
     let is_obeyed = |name, partner: &str, peers: FakePeers| {
-        let (config, partner) = (config(name, THREE), rows(partner));
-        with_removal(|it| run(force::may_force_again(&config, &peers, it, partner.first())))
+        with_removal(name, &peers, |it| run(it.may_force_again(rows(partner).first())))
     };
     assert!(is_obeyed("a", "b", FakePeers::default()));
     assert!(is_obeyed("a", "b", answering("b", 8, &rows("b"))), "the partner has lost its data");
@@ -293,10 +305,12 @@ fn a_repeated_force_is_obeyed_beside_a_silent_partner_and_on_a_copy() {
     assert!(!is_obeyed("a", "b", answering("b", 7, &rows("b"))), "the partner has recovered");
     assert!(!is_obeyed("a", "", FakePeers::default()), "the others may have newer writes");
     assert!(is_obeyed("copy", "", answering("bc", 7, &rows("abc"))));
-    let mut updated = rows("abc");
-    updated[0].peer_urls = vec!["http://moved:1".into()];
-    assert!(!is_obeyed("moved", "", answering("c", 7, &updated)), "the others know the new URL");
-    assert!(!is_obeyed("10.0.0.1", "", FakePeers::default()), "the address may be that of `a`");
+    assert!(
+        !is_obeyed("moved", "", answering("c", 7, &after_a_move())),
+        "the others know the new URL"
+    );
+    assert!(is_obeyed("10.0.0.9", "", answering("bc", 7, &rows("abc"))), "a copy");
+    assert!(!is_obeyed("10.0.0.1", "", FakePeers::default()), "the address of `a`");
 }
 
 #[test]
