@@ -66,6 +66,16 @@ fn stored_members(recovered: &Recovered, log: &Logger) {
 
 /// Warns before a member starts without data beside the directory that was probably meant.
 pub fn data_nearby(config: &Config, recovery: &Recovery, disk: &dyn Disk, log: &Logger) {
+    for (dir, _) in &recovery.meant_dirs {
+        if let Err(error) = disk.exists(&dir.join("member")) {
+            log_warn!(
+                log,
+                "--data-dir has no data, and a directory that may have the data cannot be read",
+                "unreadable-dir" => dir.display().to_string(),
+                "error" => error.to_string(),
+            );
+        }
+    }
     let mut found = recovery.data_elsewhere(disk);
     if config.has_default_data_dir() {
         // The member may have had another name. Several members can share a working directory, so
@@ -240,13 +250,6 @@ pub fn may_run_at(config: &Config, stored: &[String]) -> bool {
             || config.listen_peer_urls.iter().any(is_bound)
     };
     stored.iter().filter_map(|url| Url::parse(url).ok()).any(is_ours)
-}
-
-/// Whether one of the `stored` peer URLs may be an advertised URL, with a host name in place of the address or the reverse.
-pub(crate) fn may_resolve_to(config: &Config, stored: &[String]) -> bool {
-    let advertised = &config.initial_advertise_peer_urls;
-    let mut urls = stored.iter().filter_map(|url| Url::parse(url).ok());
-    urls.any(|url| advertised.iter().any(|own| may_resolve_alike(own, &url)))
 }
 
 /// Whether two URLs differ only in that one has a host name and the other an address.
