@@ -230,9 +230,8 @@ impl Resolver {
 
     /// Returns the records of the first candidate name that has any.
     ///
-    /// The same host name in a later search domain may be another cluster. So a candidate is skipped
-    /// only if it does not exist, or if a name server has refused it in the last attempt. If all name
-    /// servers are silent, the lookup fails.
+    /// The same host name in a later search domain may be another cluster. So if a name server has timed
+    /// out for a candidate, and no other server knows the answer, only the name as given remains to be tried.
     ///
     /// A name server can overtake a slow one only with the records of the same candidate.
     async fn lookup(
@@ -242,10 +241,14 @@ impl Resolver {
         kind: RecordType,
     ) -> Result<Vec<RData>, Error> {
         let mut failure = None;
+        let as_given = dns_name(name);
         for candidate in candidates {
+            if failure.as_ref().is_some_and(is_silence) && as_given.as_ref() != Some(candidate) {
+                continue;
+            }
             match self.query(name, candidate, kind).await {
                 Ok(records) => return Ok(records),
-                Err(error) if is_silence(&error) => return Err(error),
+                Err(error) if is_silence(&error) => failure = Some(error),
                 // A failed name server explains more than a name that does not exist.
                 Err(error) if failure.as_ref().is_none_or(is_absent) => failure = Some(error),
                 Err(_) => {}
@@ -284,8 +287,8 @@ impl Resolver {
             match errors.iter().position(is_absent) {
                 Some(at) => return Err(errors.swap_remove(at)),
                 None if attempt == self.attempts => {
-                    let answered = errors.iter().position(|error| !is_silence(error));
-                    return Err(errors.swap_remove(answered.unwrap_or(0)));
+                    let silent = errors.iter().position(is_silence);
+                    return Err(errors.swap_remove(silent.unwrap_or(0)));
                 }
                 None => attempt += 1,
             }
