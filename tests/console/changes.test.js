@@ -232,6 +232,47 @@ test('a save without an answer says that it may have been made, and can be repea
   await done();
 });
 
+test('the first value can be saved again after a save without an answer', async () => {
+  root('put undo old');
+  const { page, done } = await open('#/key/undo');
+  await button(page, 'Edit').click();
+  await page.locator('textarea').fill('mistake');
+  const badGateway = async (/** @type {import('playwright-core').Route} */ route) => {
+    assert.equal(await page.locator('textarea').isEditable(), false);
+    await route.fetch();
+    await route.fulfill({ status: 502, contentType: 'text/html', body: '<html>Bad Gateway</html>' });
+  };
+  await page.route('**/v3/kv/txn', badGateway, { times: 1 });
+  await button(page, 'Save').click();
+  await page.getByText('not confirmed (The server does not answer)').waitFor();
+  await page.locator('textarea').fill('old');
+  await button(page, 'Save').click();
+  await button(page, 'Save anyway').click();
+  await focused(page, 'Edit');
+  assert.equal(stored('undo'), 'old');
+  await done();
+});
+
+test('a new key is refused if another client has written its value with a lease', async () => {
+  const { page, done } = await open('#/new/');
+  await page.getByLabel('Key', { exact: true }).fill('leased');
+  await page.locator('textarea').fill('x');
+  root(`put leased x --lease=${grant()}`);
+  await button(page, 'Save').click();
+  await page.getByText('There is such a key already.').waitFor();
+  await done();
+});
+
+test('Watch begins by itself if the server did not answer at first', async () => {
+  root('put late/a 1');
+  const { page, done } = await open('#/keys/late/');
+  await page.getByRole('link', { name: 'a', exact: true }).waitFor();
+  await page.route('**/v3/kv/range', (route) => route.abort(), { times: 1 });
+  await button(page, 'Watch').click();
+  await page.getByText('Changes appear here as they come.').waitFor();
+  await done();
+});
+
 test('a user is not offered what its roles forbid', async () => {
   const lease = grant();
   root('role grant-permission shop read news/ --prefix');

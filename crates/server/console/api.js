@@ -64,6 +64,10 @@ async function ask(path, options) {
   if (response.ok) {
     return response;
   }
+  // The server sends no HTML with an error, so this is the page of a reverse proxy that cannot reach the server.
+  if (response.status >= 500 && response.headers.get('content-type')?.startsWith('text/html')) {
+    throw new Unreachable();
+  }
   const text = await response.text();
   let error = { code: 0, message: text.trim() };
   try {

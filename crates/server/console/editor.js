@@ -69,15 +69,18 @@ export function editor({ name, kv, done, kept }) {
   const typed = kept.draft?.name ?? show(name);
   const key = h('input', { id: 'name', value: typed, spellcheck: 'false', autocomplete: 'off', required: true });
   const target = () => (kv ? name : parse(key.value));
+  let hasSent = false;
   /** @param {import('./guard.js').Key} seen */
   const send = async (seen) => {
     const bytes = value.read();
     if (!bytes) {
       throw new Error('Hexadecimal digits come in pairs: 0f a7');
     }
-    if (kv && seen === kv && isUnchanged(bytes)) {
+    // After an attempt without a confirmation, the key may no longer have its first value.
+    if (kv && !hasSent && isUnchanged(bytes)) {
       return undefined;
     }
+    hasSent = true;
     const conflict = await putKey(target(), toBase64(bytes), kv?.lease).send(seen);
     if (conflict && !kv) {
       throw new Error('There is such a key already.');
@@ -95,7 +98,11 @@ export function editor({ name, kv, done, kept }) {
   const save = async (/** @type {Event} */ event) => {
     event.preventDefault();
     const to = target();
-    if (await run()) {
+    // Text that is typed during the wait would be lost when the form closes.
+    value.field.readOnly = true;
+    const isSaved = await run();
+    value.field.readOnly = false;
+    if (isSaved) {
       kept.draft = undefined;
       return form.isConnected && done(to);
     }

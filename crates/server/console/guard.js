@@ -177,8 +177,9 @@ export const putKey = (name, value, formerLease) => ({
       throw error instanceof Refused && error.message === 'requested lease not found' ? ended : error;
     });
     if (conflict?.present) {
-      // If the key has the value already, an earlier attempt has probably succeeded without a confirmation.
-      return (conflict.present.value ?? '') === value ? undefined : conflict;
+      // If the key has the value and the lease already, an earlier attempt has probably succeeded without a confirmation.
+      const hasLease = conflict.present.lease === (seen ? seen.lease : formerLease);
+      return hasLease && (conflict.present.value ?? '') === value ? undefined : conflict;
     }
     if (conflict && formerLease && (await call('lease/timetolive', { ID: formerLease })).TTL === '-1') {
       throw ended;

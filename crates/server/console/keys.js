@@ -1,6 +1,6 @@
 // The key browser: keys as folders between separators, and their changes as they come.
 
-import { call, post, Refused } from './api.js';
+import { call, pause, post, Refused, Unreachable } from './api.js';
 import { endOf, equal, fromBase64, NO_END, parse, show, startsWith, toBase64 } from './bytes.js';
 import { h, moreButton, popUp, problem, replace, table } from './dom.js';
 import { bytes, clock, count, counted } from './format.js';
@@ -334,10 +334,18 @@ function follow(prefix, signal, place, poll, stop) {
     return Number(header.revision) + 1;
   };
   const first = begin();
+  /** @type {(error: unknown) => Promise<number>} */
+  const retry = async (error) => {
+    if (!(error instanceof Unreachable || (error instanceof Refused && error.status === 503))) {
+      throw error;
+    }
+    await pause(LIVE);
+    return begin().catch(retry);
+  };
   const run = async () => {
-    let from = await first;
+    let from = await first.catch(retry);
     while ((await watch({ ...keys, from, withPrevious: true }, signal, report)) === 'compacted') {
-      from = await begin();
+      from = await begin().catch(retry);
     }
   };
   run().catch((error) => signal.aborted || stop(error));

@@ -172,7 +172,7 @@ async function conflict(seen, signal) {
   if (lease.TTL === '-1') {
     throw new Impossible('The lease has already ended.');
   }
-  const [present] = await withKeys([lease], Math.max(seen.shown.length, KEYS), signal);
+  const [present] = await withKeys([lease], Number.POSITIVE_INFINITY, signal);
   const known = new Set(seen.lease.keys);
   const held = /** @param {Row} row */ ({ shown }) => shown.flatMap(({ key, place }) => (place?.isFirst ? key : []));
   const added = (lease.keys ?? []).filter((key) => !known.has(key));
@@ -180,10 +180,10 @@ async function conflict(seen, signal) {
   if (added.length === 0 && won.length === 0) {
     return undefined;
   }
-  const what = added.length ? 'got new keys' : 'became the holder of a lock or the leader';
+  const what = added.length ? 'got new keys meanwhile' : 'holds a lock or leads, which was not shown';
   const names = (added.length ? added : won).map((key) => short(show(fromBase64(key))));
   const parts = [h('p', { class: 'key' }, [...names.slice(0, KEYS), ...(names.length > KEYS ? ['…'] : [])].join('\n'))];
-  return { present, message: `The lease was not revoked, because it ${what} meanwhile:`, parts };
+  return { present, message: `The lease was not revoked, because it ${what}:`, parts };
 }
 
 /**

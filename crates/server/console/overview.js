@@ -85,7 +85,7 @@ export async function overview(view, signal, { options }) {
   await poll.first;
   view.append(
     h('h1', { class: 'hidden' }, 'Overview'),
-    h('div', { class: 'numbers' }, poll.label(facts, { isQuiet: true }), facts),
+    h('div', { class: 'numbers' }, poll.label(facts, { isQuiet: true, isReplicated: true }), facts),
     ...Object.values(sections),
   );
   const isScrolled = options.has('section') || history.state?.scroll;

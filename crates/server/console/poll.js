@@ -104,35 +104,40 @@ export class Poll {
    * Calls `show` now, and whenever the age changes.
    * @param {AbortSignal | undefined} signal
    * @param {(age: Age) => void} show
+   * @param {boolean} [isReplicated] overrides the poll's option, for a part of its value
    */
-  onAge(signal, show) {
+  onAge(signal, show, isReplicated = this.#options.isReplicated) {
     const update = whenChanged(show);
-    this.#events.addEventListener('age', () => update(this.#age()), { signal });
-    update(this.#age());
+    this.#events.addEventListener('age', () => update(this.#age(isReplicated)), { signal });
+    update(this.#age(isReplicated));
   }
 
   /**
    * Returns a label that says how old the last reading is, and greys out `content` while that reading is too old.
    * @param {Element} content
-   * @param {{ isQuiet?: boolean, signal?: AbortSignal }} [options] a quiet label, for a page with many of them, is empty
-   *   while the poll is live, and is not announced. `signal` is for a poll that outlives the label
+   * @param {{ isQuiet?: boolean, signal?: AbortSignal, isReplicated?: boolean }} [options] a quiet label, for a page
+   *   with many of them, is empty while the poll is live, and is not announced. `signal` is for a poll that outlives the
+   *   label
    */
-  label(content, { isQuiet = false, signal } = {}) {
+  label(content, { isQuiet = false, signal, isReplicated } = {}) {
     const label = h('span', { class: 'sum' });
     const draw = whenChanged((/** @type {{ time: string, whyOld: string }} */ { time, whyOld }) => {
       const warning = whyOld && h('span', { class: 'stale', role: !isQuiet && 'alert' }, time && `${time}. `, whyOld);
       replace(label, warning || time);
       content.classList.toggle('old', whyOld !== '');
     });
-    this.onAge(signal, ({ readAt, isLive, whyOld }) =>
-      draw({ time: isLive ? (isQuiet ? '' : 'Live') : readAt ? asOf(readAt) : '', whyOld }),
-    );
+    const show = (/** @type {Age} */ { readAt, isLive, whyOld }) =>
+      draw({ time: isLive ? (isQuiet ? '' : 'Live') : readAt ? asOf(readAt) : '', whyOld });
+    this.onAge(signal, show, isReplicated);
     return label;
   }
 
-  /** @returns {Age} */
-  #age() {
-    const { signal, isReplicated } = this.#options;
+  /**
+   * @param {boolean | undefined} isReplicated
+   * @returns {Age}
+   */
+  #age(isReplicated) {
+    const { signal } = this.#options;
     const [readAt, error] = [this.#readAt, this.#error];
     let whyOld = '';
     if (error) {
