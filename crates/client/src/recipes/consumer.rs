@@ -44,8 +44,8 @@ type Append = for<'a> fn(&'a Client, &'a [u8], &'a Bytes) -> BoxFuture<'a, Resul
 /// The failure of [`Queue::close`](super::Queue::close) or
 /// [`PriorityQueue::close`](super::PriorityQueue::close), with the item that could not go back.
 ///
-/// Process the item, or store it elsewhere. If a failed request was applied all the same, the item is
-/// also in the queue. Converting this error to an [`Error`] drops the item.
+/// Process the item, or store it elsewhere. If the result of a request is unknown, the item may
+/// also be in the queue. Converting this error to an [`Error`] drops the item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CloseError {

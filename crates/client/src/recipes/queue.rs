@@ -73,7 +73,7 @@ impl Queue {
     ///
     /// # Cancel safety
     ///
-    /// Safe to cancel. The item then goes back in the background.
+    /// The item goes back in the background if the call is canceled. If that fails, the item is lost.
     pub async fn close(self) -> Result<(), CloseError> {
         self.consumer.close().await
     }
@@ -146,7 +146,7 @@ impl PriorityQueue {
     ///
     /// # Cancel safety
     ///
-    /// Safe to cancel. The item then goes back in the background.
+    /// The item goes back in the background if the call is canceled. If that fails, the item is lost.
     pub async fn close(self) -> Result<(), CloseError> {
         self.consumer.close().await
     }
