@@ -267,9 +267,10 @@ test('Watch begins by itself if the server did not answer at first', async () =>
   root('put late/a 1');
   const { page, done } = await open('#/keys/late/');
   await page.getByRole('link', { name: 'a', exact: true }).waitFor();
-  await page.route('**/v3/kv/range', (route) => route.abort(), { times: 1 });
+  const badGateway = { status: 502, contentType: 'text/html', body: '<html>Bad Gateway</html>' };
+  await page.route('**/v3/kv/range', (route) => route.fulfill(badGateway), { times: 1 });
   await button(page, 'Watch').click();
-  await page.getByText('Changes appear here as they come.').waitFor();
+  await page.waitForResponse('**/v3/watch');
   await done();
 });
 

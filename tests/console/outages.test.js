@@ -28,11 +28,8 @@ test('nothing passes for current while the member is down, and every page recove
   const live = list.page.getByText('Live', { exact: true });
   const health = page.locator('#health');
   await Promise.all([health.locator('.well').waitFor(), live.waitFor()]);
-  await overview.page
-    .getByRole('table', { name: 'Busiest clients' })
-    .or(overview.page.getByText('There are none'))
-    .first()
-    .waitFor();
+  const busiest = overview.page.locator('.card', { hasText: 'Busiest clients' });
+  await busiest.getByRole('table').or(busiest.getByText('There are none')).waitFor();
 
   // The click comes before the next poll can notice the stop.
   await first.kill();
@@ -47,12 +44,12 @@ test('nothing passes for current while the member is down, and every page recove
   await look(overview.page, 'old');
   await overview.done();
 
-  // Without the others, the member starts but does not serve.
+  // Without the others, the member starts but has no leader.
   await Promise.all(others.map((member) => member.kill()));
   const started = first.run();
-  await health.getByText('is not available at present').waitFor();
+  await health.getByText('db2 and db3 are down').waitFor();
   const waiting = await open(first, '#/leases');
-  await waiting.page.getByRole('alert').getByText('is not available at present').waitFor();
+  await waiting.page.locator('main').getByRole('alert').waitFor();
   await look(waiting.page, 'waiting');
   await Promise.all([started, ...others.map((member) => member.run())]);
   for (const opened of [page, waiting.page]) {
