@@ -253,7 +253,7 @@ pub fn may_run_at(config: &Config, stored: &[String]) -> bool {
 }
 
 /// Whether two URLs differ only in that one has a host name and the other an address.
-fn may_resolve_alike(a: &Url, b: &Url) -> bool {
+pub(crate) fn may_resolve_alike(a: &Url, b: &Url) -> bool {
     let is_address = |host: &str| host.parse::<IpAddr>().is_ok();
     a.split_host().zip(b.split_host()).is_some_and(|((a_host, a_port), (b_host, b_port))| {
         (&a.scheme, a_port) == (&b.scheme, b_port) && is_address(a_host) != is_address(b_host)

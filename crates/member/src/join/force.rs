@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::addresses::NameResolver;
 use super::ask::{self, Peers, RunningCluster};
-use crate::report::may_run_at;
+use crate::report::{may_resolve_alike, may_run_at};
 
 /// The members that a recovery removes.
 pub struct Removal<'a> {
@@ -63,10 +63,18 @@ impl<P: Peers, N: NameResolver> Inquiry<'_, P, N> {
             let address = self.names.address(url.split_host()?.0, url.port()?);
             timeout(self.timeout(), address).await.ok()?.ok()
         };
-        let own = join_all(self.config.initial_advertise_peer_urls.iter().map(resolve)).await;
+        let advertised = &self.config.initial_advertise_peer_urls;
+        let own = join_all(advertised.iter().map(resolve)).await;
+        let is_local = own.iter().flatten().any(|address| address.ip().is_loopback());
         let urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
         let found = join_all(urls.iter().map(resolve)).await;
-        found.iter().any(|address| address.is_some() && own.contains(address))
+        urls.iter().zip(found).any(|(url, address)| match address {
+            Some(address) if is_local || !address.ip().is_loopback() => {
+                own.contains(&Some(address))
+            }
+            // A failed lookup, or a loopback alias of this machine, does not show where other machines find the name.
+            _ => advertised.iter().any(|own| may_resolve_alike(own, url)),
+        })
     }
 
     /// Whether the process runs on a copy at another peer URL. The other members never contact such a copy, so the

@@ -253,14 +253,15 @@ fn with_removal<T>(
         urls: &["http://b:1".into(), "http://c:1".into()],
         is_stored: false,
     };
-    let names = &Table { hosts: vec![("a", [10, 0, 0, 1])], ..Table::default() };
+    let names =
+        &Table { hosts: vec![("a", [10, 0, 0, 1]), ("alias", [127, 0, 1, 1])], ..Table::default() };
     check(&force::Inquiry { config: &config(name, ""), peers, names, removal })
 }
 
-/// The members `a`, `b` and `c`, after the peer URL of `a` was updated.
-fn after_a_move() -> Vec<Member> {
+/// The members `a`, `b` and `c`, after the peer URL of `a` was updated to `host`.
+fn after_a_move(host: &str) -> Vec<Member> {
     let mut updated = rows("abc");
-    updated[0].peer_urls = vec!["http://moved:1".into()];
+    updated[0].peer_urls = vec![format!("http://{host}:1")];
     updated
 }
 
@@ -287,7 +288,7 @@ fn a_recovery_is_refused_only_beside_a_quorum() {
     }
     assert!(!is_refused("a", &answering("bc", 8, &rows("abc"))), "another cluster");
     assert!(!is_refused("copy", &answering("bc", 7, &rows("abc"))), "a copy");
-    assert!(is_refused("moved", &answering("bc", 7, &after_a_move())));
+    assert!(is_refused("moved", &answering("bc", 7, &after_a_move("moved"))));
     for (members, cause) in [("abc", "They would stop"), ("bc", "has removed member 1.")] {
         let why = check("a", &answering("bc", 7, &rows(members))).expect_err(members).to_string();
         assert!(why.contains(cause), "{why}");
@@ -306,11 +307,14 @@ fn a_repeated_force_is_obeyed_beside_a_silent_partner_and_on_a_copy() {
     assert!(!is_obeyed("a", "", FakePeers::default()), "the others may have newer writes");
     assert!(is_obeyed("copy", "", answering("bc", 7, &rows("abc"))));
     assert!(
-        !is_obeyed("moved", "", answering("c", 7, &after_a_move())),
+        !is_obeyed("moved", "", answering("c", 7, &after_a_move("moved"))),
         "the others know the new URL"
     );
     assert!(is_obeyed("10.0.0.9", "", answering("bc", 7, &rows("abc"))), "a copy");
     assert!(!is_obeyed("10.0.0.1", "", FakePeers::default()), "the address of `a`");
+    for host in ["alias", "unknown"] {
+        assert!(!is_obeyed("10.0.0.9", "", answering("bc", 7, &after_a_move(host))), "{host}");
+    }
 }
 
 #[test]
