@@ -262,28 +262,22 @@ impl Mirror<'_> {
     /// Fails if `--delete-extra` would delete all copies, or the source's own keys.
     async fn check_may_delete(&self, source: &Client, revision: i64) -> Result<(), Failure> {
         let Renaming { from, to } = &self.renaming;
-        let first =
-            |client: &Client, prefix: &Bytes| client.get(prefix).prefix().keys_only().limit(1);
-        let originals = first(source, from).rev(revision).await.map_err(failed)?;
-        let copies = first(&self.target, to).await.map_err(failed)?;
-        // Equal flags give two clusters the same ID, so the first key must be equal too.
-        let origin = |response: &GetResponse| {
-            let key = response.kvs.first().map(|kv| (kv.key.clone(), kv.create_revision));
-            (response.header.map(|header| header.cluster_id), key)
-        };
+        let count = |client: &Client, prefix: &Bytes| client.get(prefix).prefix().count_only();
+        let originals = count(source, from).rev(revision).await.map_err(failed)?;
+        let copies = count(&self.target, to).await.map_err(failed)?;
+        let cluster = |response: &GetResponse| response.header.map(|header| header.cluster_id);
         let is_nested = from != to && (from.starts_with(to) || to.starts_with(from));
-        let is_source = async || {
-            first(&self.target, from).await.is_ok_and(|there| origin(&there) == origin(&originals))
-        };
-        let (text, advice) = if originals.count == 0 && copies.count > 0 {
+        let (text, advice) = if copies.count == 0 {
+            return Ok(());
+        } else if originals.count == 0 {
             (
                 "the source has no key with this prefix, and the destination may have the last copy",
                 "if the source has not lost its data, delete the destination's keys with `etchctl del`",
             )
-        } else if is_nested && is_source().await {
+        } else if is_nested && cluster(&originals) == cluster(&copies) {
             (
-                "the destination is the source's cluster, and the two prefixes overlap",
-                "give another --dest-prefix",
+                "the destination has the source's cluster ID, and the two prefixes overlap",
+                "give another --dest-prefix. If this is another cluster, first delete its keys with `etchctl del`",
             )
         } else {
             return Ok(());

@@ -152,7 +152,7 @@ func TestMirrorAndExtraKeys(t *testing.T) {
 		o.Once(mirror+" --delete-extra "+flag, lastLine("Error: .*"+regexp.QuoteMeta(why)+".*", 128))
 	}
 	o.Once(mirror+" --delete-extra --prefix=typo/", lastLine("Error: the source has no key .*; nothing was deleted\nCause: .*", 1))
-	for _, flag := range []string{"--no-dest-prefix ", "--dest-prefix=p/copy/ "} {
+	for _, flag := range []string{"--no-dest-prefix ", "--dest-prefix=p/d "} {
 		o.Once("make-mirror --prefix=p/ --delete-extra "+flag+from.Endpoint(), lastLine("Error: .* prefixes overlap; .*\nCause: .*", 1))
 	}
 	harness.Fine(t, has("other q/a q/b q/c q/e q/f")())
