@@ -3,7 +3,7 @@
 //!
 //! After a restore on fewer machines, no majority may ever answer again. So the proxy also follows a
 //! minority that has a raised revision, if all other endpoints are silent. A majority that returns wins again.
-//! Until a new proxy has seen a majority, either sign is enough.
+//! For the first cluster of a new proxy, either sign is enough.
 
 use std::time::Duration;
 
@@ -27,8 +27,6 @@ pub(super) struct ClusterIds {
     agreed: Option<u64>,
     /// The highest revision that a health check has found in the agreed cluster.
     revision: i64,
-    /// Whether more than half of the endpoints have ever had one ID.
-    has_had_majority: bool,
     alone: Option<Alone>,
 }
 
@@ -52,17 +50,15 @@ impl ClusterIds {
         if let Some((_, latest)) = self.latest.iter_mut().find(|(known, _)| known == address) {
             *latest = Some(id);
         }
-        let count = self.latest.iter().filter(|(_, latest)| *latest == Some(id)).count();
-        let is_majority = 2 * count > self.latest.len();
-        self.has_had_majority |= is_majority;
         let alone = self.alone.take();
         if self.agreed == Some(id) {
             self.revision = self.revision.max(revision);
             return false;
         }
+        let count = self.latest.iter().filter(|(_, latest)| *latest == Some(id)).count();
         let is_raised = is_raised_revision(revision, self.revision);
-        // Until a majority has answered, a restored cluster outranks an empty one.
-        if !is_majority && (self.has_had_majority || !is_raised) {
+        // A new proxy takes a restored cluster at once, in case an empty cluster answers too.
+        if 2 * count <= self.latest.len() && (self.agreed.is_some() || !is_raised) {
             if self.agreed.is_some() && !is_raised {
                 return false;
             }
@@ -170,7 +166,8 @@ mod tests {
         assert_eq!(agreed_in_time(3, &alone), Some(7));
         assert_eq!(agreed_in_time(3, &[&alone[..], &[(7, 2, 8, 1)]].concat()), Some(8));
         let restored = [(7, 2, 9, RAISED), (8, 0, 7, 5)];
-        assert_eq!(agreed_in_time(3, &[&alone[..], &restored].concat()), Some(9));
+        assert_eq!(agreed_in_time(3, &[&alone[..], &restored].concat()), Some(7));
+        assert_eq!(agreed_in_time(3, &[&alone[..1], &restored].concat()), Some(9));
     }
 
     #[test]
