@@ -16,6 +16,8 @@ pub(crate) enum Cause {
     NoSuchHost,
     /// A name server has not answered in time.
     SilentNameServer,
+    /// A name server has answered with an error, such as SERVFAIL.
+    FailedQuery,
     /// The process has no file descriptor left.
     OutOfFiles,
     /// Connecting to the target host itself failed, as opposed to a name server or proxy.

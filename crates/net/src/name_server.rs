@@ -40,10 +40,12 @@ impl NameServer {
         let is_referral =
             !answer.authoritative && !answer.recursion_available && answer.answers.is_empty();
         match answer.response_code {
-            ResponseCode::NoError if is_referral => return Err(Error::other("lame referral")),
+            ResponseCode::NoError if is_referral => {
+                return Err(Error::new(Cause::FailedQuery, "lame referral"));
+            }
             ResponseCode::NoError => {}
             ResponseCode::NXDomain => return Err(Error::no_such_host()),
-            _ => return Err(Error::other("server misbehaving")),
+            _ => return Err(Error::new(Cause::FailedQuery, "server misbehaving")),
         }
         let records = answer.answers.into_iter().filter(|record| record.record_type() == kind);
         let records: Vec<RData> = records.map(|record| record.data).collect();

@@ -231,7 +231,7 @@ impl Resolver {
     /// Returns the records of the first candidate name that has any.
     ///
     /// The same host name in a later search domain may be another cluster. So if a name server has timed
-    /// out for a candidate, and no other server knows the answer, only the name as given remains to be tried.
+    /// out for a candidate, and no other server has answered, only the name as given remains to be tried.
     ///
     /// A name server can overtake a slow one only with the records of the same candidate.
     async fn lookup(
@@ -287,8 +287,9 @@ impl Resolver {
             match errors.iter().position(is_absent) {
                 Some(at) => return Err(errors.swap_remove(at)),
                 None if attempt == self.attempts => {
-                    let silent = errors.iter().position(is_silence);
-                    return Err(errors.swap_remove(silent.unwrap_or(0)));
+                    let find = |cause| errors.iter().position(|error| error.cause() == cause);
+                    let at = find(Cause::FailedQuery).or(find(Cause::SilentNameServer));
+                    return Err(errors.swap_remove(at.unwrap_or(0)));
                 }
                 None => attempt += 1,
             }

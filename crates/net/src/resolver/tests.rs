@@ -182,6 +182,9 @@ async fn a_failed_query_does_not_lead_to_the_next_search_domain() {
         let found = found(&resolver, "1234").await;
         assert!(found.ends_with(want), "{found}");
     }
+    let servers = [loses_all, fails(usize::MAX).await];
+    let half_dead = resolver(&format!("{SEARCH}options timeout:1"), "", &servers);
+    assert_eq!(found(&half_dead, "1234").await, "10.0.0.2");
     let loses_all = failing("m1.ns.svc.test", usize::MAX, None).await;
     let resolver = resolver("options ndots:5 timeout:1", "", &[loses_all]);
     assert_eq!(found(&resolver, "m1.ns").await, "10.0.0.2", "the name as given");
