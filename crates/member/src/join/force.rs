@@ -65,15 +65,13 @@ impl<P: Peers, N: NameResolver> Inquiry<'_, P, N> {
         };
         let advertised = &self.config.initial_advertise_peer_urls;
         let own = join_all(advertised.iter().map(resolve)).await;
-        let is_local = own.iter().flatten().any(|address| address.ip().is_loopback());
         let urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
         let found = join_all(urls.iter().map(resolve)).await;
-        urls.iter().zip(found).any(|(url, address)| match address {
-            Some(address) if is_local || !address.ip().is_loopback() => {
-                own.contains(&Some(address))
-            }
+        urls.iter().zip(found).any(|(url, address)| {
             // A failed lookup, or a loopback alias of this machine, does not show where other machines find the name.
-            _ => advertised.iter().any(|own| may_resolve_alike(own, url)),
+            let is_unknown = address.is_none_or(|address| address.ip().is_loopback());
+            address.is_some() && own.contains(&address)
+                || is_unknown && advertised.iter().any(|own| may_resolve_alike(own, url))
         })
     }
 
