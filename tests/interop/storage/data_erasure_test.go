@@ -278,7 +278,8 @@ func TestDefragWaitsForABackupAndOutlastsItsCaller(t *testing.T) {
 	harness.MetricIs(t, s, "etcd_disk_defrag_inflight", "1")
 	harness.PutAll(t, harness.NewClient(t, s), "kept/0=written while defrag waits")
 	harness.Fine(t, finishDownload())
-	s.Says(t, "finished defragment")
+	// The log cannot show the end, because writeMarked has defragmented too.
+	harness.MetricIs(t, s, "etcd_disk_defrag_inflight", "0")
 	s.Stop(t, syscall.SIGKILL)
 	demandClean(t, "the database", harness.DatabaseOf(s))
 }
