@@ -44,23 +44,25 @@ func NewMemoryCgroup(t testing.TB, limitMiB int) *MemoryCgroup {
 		t.Skip("NOT CHECKED: new control groups have no memory controller: ", err)
 	}
 	g := &MemoryCgroup{dir: dir, files: files}
-	g.set(t, files.limit, limitMiB<<20)
+	setCgroup(t, dir, files.limit, limitMiB<<20)
 	// A kernel without swap accounting lacks this file.
 	if _, err := os.Stat(filepath.Join(dir, files.swapLimit)); err == nil {
-		g.set(t, files.swapLimit, 0)
+		setCgroup(t, dir, files.swapLimit, 0)
 	}
 	return g
 }
 
-func (g *MemoryCgroup) set(t testing.TB, name string, value int) {
+func setCgroup(t testing.TB, dir, name string, value int) {
 	t.Helper()
-	Fine(t, os.WriteFile(filepath.Join(g.dir, name), []byte(strconv.Itoa(value)), 0))
+	Fine(t, os.WriteFile(filepath.Join(dir, name), []byte(strconv.Itoa(value)), 0))
 }
 
 // Wrapper returns a command for Server.Wrapper. The command enters the group and then becomes the program that
 // follows it, so the program has the limit from its start.
-func (g *MemoryCgroup) Wrapper() []string {
-	return []string{"sh", "-c", `echo $$ >"$0" && exec "$@"`, filepath.Join(g.dir, "cgroup.procs")}
+func (g *MemoryCgroup) Wrapper() []string { return cgroupWrapper(g.dir) }
+
+func cgroupWrapper(dir string) []string {
+	return []string{"sh", "-c", `echo $$ >"$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs")}
 }
 
 // oomKills returns the number of the group's processes that the kernel has killed for lack of memory.
