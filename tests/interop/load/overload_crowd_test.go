@@ -168,7 +168,12 @@ func startBystander(t testing.TB, client *clientv3.Client) *bystander {
 	probe(&b.get, func() error { return errorOf(client.Get(ctx, "bystander")) })
 	probe(&b.txn, func() error { return errorOf(client.Txn(ctx).If(isThere).Then(put).Else(put).Commit()) })
 	probe(&b.renewal, func() error { return errorOf(client.KeepAliveOnce(ctx, lasting)) })
-	probe(&b.lag, func() error { time.Sleep(time.Millisecond); return nil })
+	running.Go(func() {
+		const tick = 10 * time.Millisecond
+		for start := time.Now(); harness.SleepWhileActive(ctx, tick); start = time.Now() {
+			b.lag.Store(max(b.lag.Load(), int64(time.Since(start)-tick)))
+		}
+	})
 	return b
 }
 

@@ -24,7 +24,7 @@ var (
 	overloadProgramsFlag     = flag.String("overload-programs", "etcd,etch", "the programs of TestOverload, as names or absolute paths")
 	overloadCoresFlag        = flag.String("overload-cores", "0.1,1", "the CPU limits of the leader in TestOverload")
 	overloadLoadsFlag        = flag.String("overload-loads", "transactions,lists,json,logins,handshakes,watches,mix,no-pause,followers,puts,gets", "the loads of TestOverload")
-	overloadTogetherFlag     = flag.Int("overload-together", 1, "how many rows of TestOverload run at a time; rows with small calls or a whole core run alone")
+	overloadTogetherFlag     = flag.Int("overload-together", 1, "how many rows of TestOverload run at a time; followers, puts, gets and rows with a whole core run alone")
 	overloadFactorFlag       = flag.Float64("overload-factor", 10, "the load of TestOverload, as a multiple of the capacity")
 	overloadTimeoutFlag      = flag.Duration("overload-timeout", 2*time.Second, "the timeout of each call of TestOverload")
 	overloadCapacityTimeFlag = flag.Duration("overload-capacity-time", 3*time.Second, "how long TestOverload measures the capacity for each kind of call")
@@ -39,7 +39,7 @@ type overloadLoad struct {
 	kinds        []callKind
 	retryAtOnce  bool
 	viaFollowers bool
-	runsAlone    bool // the generator needs a whole core for this load
+	runsAlone    bool // the generator or the followers need whole cores for this load
 }
 
 var overloadLoads = map[string]overloadLoad{
@@ -51,7 +51,7 @@ var overloadLoads = map[string]overloadLoad{
 	"watches":      {kinds: []callKind{lateWatches}},
 	"mix":          {kinds: []callKind{largeLists, firstLogins, tlsHandshakes, largeTransactions}},
 	"no-pause":     {kinds: []callKind{largeLists}, retryAtOnce: true},
-	"followers":    {kinds: []callKind{largeTransactions}, viaFollowers: true},
+	"followers":    {kinds: []callKind{largeTransactions}, viaFollowers: true, runsAlone: true},
 	"puts":         {kinds: []callKind{smallPuts}, runsAlone: true},
 	"gets":         {kinds: []callKind{smallGets}, runsAlone: true},
 }
