@@ -1,41 +1,44 @@
 //! Plain text columns without borders. For the bordered tables of etcd's tools, see `table`.
 
-use std::fmt::Write as _;
-
 use etch_gotext as go;
+
+use crate::layout;
 
 /// Formats rows under their headings. All columns but the last are right-aligned, for numbers.
 pub fn columns(headings: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
-        cells.chain([headings[column].chars().count()]).max().unwrap_or(0)
-    };
-    let last = headings.len().saturating_sub(1);
-    let widths: Vec<usize> = (0..last).map(width).collect();
-    let headings: Vec<String> = headings.iter().map(|&heading| heading.to_owned()).collect();
-    let mut out = String::new();
-    for row in [&headings].into_iter().chain(rows) {
-        for (cell, width) in row.iter().zip(&widths) {
-            let _ = write!(out, "{cell:>width$}  ");
-        }
-        let _ = writeln!(out, "{}", row.get(last).map_or("", String::as_str));
-    }
-    out
+    aligned(headings, rows, |cell, width| format!("{cell:>width$}  "))
 }
 
 /// Formats rows under their headings, with all columns left-aligned.
-pub fn left_aligned(headings: &[&str], mut rows: Vec<Vec<String>>) -> String {
-    rows.insert(0, headings.iter().map(|&heading| heading.to_owned()).collect());
-    let width =
-        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let line = |row: &Vec<String>| {
-        let cells = row
-            .iter()
-            .enumerate()
-            .map(|(column, cell)| format!("{cell:width$}", width = width(column)));
-        format!("{}\n", cells.collect::<Vec<_>>().join("  ").trim_end())
+pub fn left_aligned(headings: &[&str], rows: Vec<Vec<String>>) -> String {
+    let text = aligned(headings, &rows, |cell, width| format!("{cell:width$}  "));
+    text.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
+}
+
+/// Returns the width of each column.
+pub fn widths(headings: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
+    let width = |(column, heading): (usize, &&str)| {
+        let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
+        cells.fold(heading.chars().count(), usize::max)
     };
-    rows.iter().map(line).collect()
+    headings.iter().enumerate().map(width).collect()
+}
+
+/// Formats a table whose last column wraps at the terminal's width. If that column would be too
+/// narrow, each row becomes a paragraph.
+fn aligned(headings: &[&str], rows: &[Vec<String>], pad: fn(&str, usize) -> String) -> String {
+    let mut widths = widths(headings, rows);
+    let last = widths.pop().unwrap_or(0).min(layout::NARROWEST);
+    if widths.iter().map(|width| width + 2).sum::<usize>() + last > layout::width() {
+        return layout::records(headings, rows);
+    }
+    let line = |row: &Vec<String>| {
+        let left: String = row.iter().zip(&widths).map(|(cell, width)| pad(cell, *width)).collect();
+        layout::hang(&left, row.get(widths.len()).map_or("", String::as_str), layout::width())
+            + "\n"
+    };
+    let headings: Vec<String> = headings.iter().map(|&heading| heading.to_owned()).collect();
+    [&headings].into_iter().chain(rows).map(line).collect()
 }
 
 /// Converts bytes to text that is safe for a terminal, with Go's escapes for unprintable

@@ -274,7 +274,7 @@ pub(crate) fn usages<'f>(flags: impl Iterator<Item = &'f Flag>) -> String {
     let mut out = String::new();
     for (left, right) in columns {
         let gap = " ".repeat(width - left.chars().count() + 3);
-        out.push_str(&format!("{left}{gap}{right}\n"));
+        out.push_str(&(crate::layout::entry(&(left + &gap), &right) + "\n"));
     }
     out
 }

@@ -1,6 +1,7 @@
 //! Formats the help and usage texts of a command.
 
 use crate::command::{Command, Group, Program};
+use crate::layout;
 use crate::parse::Selection;
 
 /// The minimum width of the name column in a list of commands.
@@ -20,7 +21,7 @@ pub(crate) fn help(program: &Program, found: &Selection<'_>) -> String {
         out.push_str(program.help_footer);
         out.push('\n');
     }
-    out
+    layout::paragraphs(&out)
 }
 
 /// Returns a command's usage text: its usage line, aliases, examples, subcommands and flags.
@@ -42,7 +43,7 @@ pub(crate) fn usage(program: &Program, found: &Selection<'_>, with_help: bool) -
         out.push_str(&format!("\n\nAliases:\n  {}", names.join(", ")));
     }
     if !command.example.is_empty() {
-        out.push_str(&format!("\n\nExamples:\n{}", command.example));
+        out.push_str(&format!("\n\nExamples:\n{}", layout::commands(command.example)));
     }
     if has_listed {
         out.push_str(&children(program, command, is_root));
@@ -58,7 +59,7 @@ pub(crate) fn usage(program: &Program, found: &Selection<'_>, with_help: bool) -
         ));
     }
     out.push('\n');
-    out
+    layout::paragraphs(&out)
 }
 
 /// The full command path, such as `etcdctl lease grant`.
@@ -91,7 +92,7 @@ fn children(program: &Program, command: &Command, is_root: bool) -> String {
             .children
             .iter()
             .filter(|c| (c.is_listed() || c.name() == "help") && c.group == group)
-            .map(|c| format!("\n  {:width$} {}", c.name(), c.short))
+            .map(|c| format!("\n{}", layout::entry(&format!("  {:width$} ", c.name()), c.short)))
             .collect();
         lines.sort();
         if lines.is_empty() { String::new() } else { format!("\n\n{heading}{}", lines.concat()) }

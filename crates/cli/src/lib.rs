@@ -13,6 +13,7 @@ mod command;
 pub mod complete;
 mod flag;
 mod help;
+pub mod layout;
 mod man;
 mod out;
 mod parse;

@@ -1,8 +1,17 @@
 //! Draws tables with borders as etcd's tools do: headings are centred and in capitals, and cells
 //! are right-aligned.
 
+use crate::layout;
+
 /// Formats the headings and rows as a table. A row may have fewer cells than there are headings.
+/// A table that is too wide for the terminal becomes a paragraph for each row.
 pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+    let table = bordered(headings, rows);
+    let fits = table.lines().next().map_or(0, columns) <= layout::width();
+    if fits { table } else { layout::records(headings, rows) }
+}
+
+fn bordered(headings: &[&str], rows: &[Vec<String>]) -> String {
     let headings: Vec<String> = headings.iter().map(|h| h.to_uppercase()).collect();
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));

@@ -187,7 +187,7 @@ fn command_line(args: &[String]) -> Result<Config, Loaded> {
     let mut config = Config::default();
     let with_usage = |error| Loaded::Complain(format!("{error}\n{}\n", help::USAGE), 2);
     parse::command_line(&mut config, args).map_err(|error| match error {
-        CommandLineError::Help => Loaded::Print(help::text()),
+        CommandLineError::Help => Loaded::Print(etch_cli::layout::paragraphs(&help::text())),
         CommandLineError::Unknown(name) => {
             with_usage(format!("flag provided but not defined: -{name}"))
         }

@@ -44,6 +44,10 @@ fn main() -> ExitCode {
         eprintln!("Error: {why}");
         return ExitCode::FAILURE;
     }
+    let name = args.first().map(Path::new).and_then(Path::file_name).unwrap_or_default();
+    if !name.as_encoded_bytes().starts_with(b"etcd") {
+        etch_cli::layout::fit_terminal();
+    }
     match component {
         Component::Utl(name, words) => return ExitCode::from(etch_utl::run(name, words)),
         Component::Archive(words) => return ExitCode::from(etch_archive_tool::run(words)),

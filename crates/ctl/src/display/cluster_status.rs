@@ -148,7 +148,7 @@ pub fn wrap(text: &str) -> String {
     let mut line = String::new();
     for word in text.split_inclusive([' ', ',']) {
         let width = line.chars().count() + word.trim_end().chars().count();
-        if width > WIDTH && !line.trim().is_empty() {
+        if width > WIDTH.min(etch_cli::layout::width()) && !line.trim().is_empty() {
             out = out + line.trim_end() + "\n";
             line = "  ".to_owned();
         }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 
 use etch_cli::Failure;
-use etch_cli::columns::{columns, short, visible};
+use etch_cli::columns::{columns, short, shorten, visible, widths};
 use etch_cli::table::table;
 use etch_client::etchpb::{Load, NamedLoad, TopResponse};
 use etch_gotext::{quote, size};
@@ -160,7 +160,7 @@ pub struct View {
 
 /// The heading of the prefixes' names.
 const PREFIX: &str = "PREFIX";
-/// The width from which a terminal has room for all columns of the users and clients, and for their names.
+/// The width from which a terminal has room for all columns, and for the names.
 const WIDE: usize = 110;
 /// Explains the cells of a response without `has_costs`.
 const INCOMPLETE: &str = "? and +: a member is too old to report time, connections and watchers";
@@ -198,7 +198,7 @@ impl View {
 
     /// Renders the tables of request rates, one below the other.
     pub fn text(&self, answer: &TopResponse) -> String {
-        self.text_of(answer, self.shown(answer), usize::MAX)
+        self.text_of(answer, self.shown(answer), etch_cli::layout::width())
     }
 
     /// Like [`Self::text`], but fits the output into `lines` lines by giving all tables the same
@@ -232,8 +232,11 @@ impl View {
         }
         for (heading, mut list) in lists {
             list.push(NamedLoad { name: "(total)".into(), load: answer.total, ..<_>::default() });
-            let (headings, rows) = self.cells(answer, heading, &list, width);
+            let (headings, mut rows) = self.cells(answer, heading, &list, width);
             let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
+            let used: usize = widths(&headings, &rows).iter().rev().skip(1).map(|it| it + 2).sum();
+            let room = width.saturating_sub(used).clamp(heading.len(), WIDE);
+            rows.iter_mut().filter_map(|row| row.last_mut()).for_each(|it| *it = shorten(it, room));
             let _ = write!(out, "\n{}", columns(&headings, &rows));
         }
         out
@@ -251,9 +254,8 @@ impl View {
             _ if *column == self.sort => true,
             Column::Watches => false,
             Column::Connections | Column::Watchers => heading != PREFIX,
-            Column::Reads | Column::Writes | Column::Leases | Column::Received => {
-                heading == PREFIX || width >= WIDE
-            }
+            Column::Reads | Column::Writes => heading == PREFIX || width >= WIDE,
+            Column::Leases | Column::Received => width >= WIDE,
             Column::Requests | Column::Events | Column::Sent | Column::Time => true,
         };
         let shown = || Column::ALL.iter().zip(Column::NAMES).filter(|(column, _)| is_shown(column));
