@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
+use futures_util::TryStreamExt as _;
 use tokio::time::Instant;
 
 use crate::bytes::IntoBytes;
 use crate::client::Client;
 use crate::error::{Error, EtcdError, Result};
 use crate::header::HasHeader;
-use crate::kv::{RangeStream, get};
+use crate::kv::{BoxStream, RangeStream, get};
 use crate::sync_stream::SyncStream;
 use crate::watch::{WatchStream, revision_of};
-use crate::{Event, EventType, KeyValue};
+use crate::{Event, EventType, KeyRange, KeyValue};
 
 /// The first and the longest pause before a retry. Jitter shortens each pause by up to a half.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
@@ -104,22 +105,29 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn follow_prefix(&self, prefix: impl IntoBytes) -> PrefixStream {
+        let updates = self.follow_range(&KeyRange::prefix(prefix.into_bytes()));
+        PrefixStream(SyncStream::new(updates.map_ok(|(_, update)| update)))
+    }
+
+    /// Like [`Client::follow_prefix`], for any range. Each update has the revision up to which the
+    /// reader then knows all changes.
+    #[doc(hidden)]
+    pub fn follow_range(&self, range: &KeyRange) -> BoxStream<Result<(i64, PrefixUpdate)>> {
+        let (key, end) = range.to_parts();
         let follower = Follower {
             client: self.seeking_leader(),
-            prefix: prefix.into_bytes(),
+            key,
+            end,
             state: State::Empty,
             pause: Duration::ZERO,
             retry_at: None,
         };
-        PrefixStream(SyncStream::new(futures_util::stream::unfold(
-            Some(follower),
-            |follower| async {
-                let mut follower = follower?;
-                let update = follower.next().await;
-                let is_closed = matches!(update, Err(Error::Closed));
-                Some((update, (!is_closed).then_some(follower)))
-            },
-        )))
+        Box::pin(futures_util::stream::unfold(Some(follower), |follower| async {
+            let mut follower = follower?;
+            let update = follower.next().await.map(|update| (follower.revision(), update));
+            let is_closed = matches!(update, Err(Error::Closed));
+            Some((update, (!is_closed).then_some(follower)))
+        }))
     }
 }
 
@@ -146,7 +154,9 @@ enum State {
 
 struct Follower {
     client: Client,
-    prefix: Bytes,
+    /// The `key` and `range_end` of the followed range.
+    key: Bytes,
+    end: Bytes,
     state: State,
     /// The last pause, before its jitter.
     pause: Duration,
@@ -154,6 +164,13 @@ struct Follower {
 }
 
 impl Follower {
+    fn revision(&self) -> i64 {
+        match &self.state {
+            State::Empty => 0,
+            State::Behind(position) | State::Watching { position, .. } => position.revision,
+        }
+    }
+
     async fn next(&mut self) -> Result<PrefixUpdate> {
         loop {
             if let Some(time) = self.retry_at.take() {
@@ -202,7 +219,7 @@ impl Follower {
 
     /// Reads all keys at one revision.
     async fn list(&mut self) -> Result<Vec<KeyValue>> {
-        let request = get(&self.prefix).prefix().into_request();
+        let request = get(&self.key).range(&self.end).into_request();
         let options = self.client.options.clone();
         let mut pages = RangeStream::by_pages(self.client.kv(), options, request);
         let mut kvs = Vec::new();
@@ -224,11 +241,10 @@ impl Follower {
 
     /// Watches the changes after `position`, unless the cluster has gone back to an earlier state.
     async fn resume(&self, position: Position) -> Result<State> {
-        let watch = self.client.watch(&self.prefix).prefix().rev(position.revision + 1);
+        let watch = self.client.watch(&self.key).range(&self.end).rev(position.revision + 1);
         let watch = watch.progress_notify().require_leader().end_with_stream().await?;
         // The read comes second, so that any later restore ends the watch.
-        let key = if self.prefix.is_empty() { &b"\0"[..] } else { &self.prefix };
-        let now = self.client.get(key).count_only().await?;
+        let now = self.client.get(&self.key).count_only().await?;
         let cluster = now.header.map_or(0, |header| header.cluster_id);
         if cluster != position.cluster || now.revision() < position.seen {
             return Ok(State::Empty);
