@@ -65,6 +65,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "cli",
             "client",
             "cluster",
+            "config",
             "net",
             "piecewise",
             "raft-transport",

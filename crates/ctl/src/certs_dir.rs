@@ -1,9 +1,10 @@
-//! `--certs-dir`: sets the TLS flags from the files in a certificate directory.
+//! `--certs-dir`: sets the TLS flags and the endpoints from the files in a certificate directory.
 
 use std::path::Path;
 
 use etch_cli::{Failure, Matches};
-use etch_tls::certs_dir::{Kind, Paths};
+use etch_tls::certs_dir::{ENDPOINTS, Kind, Paths, has_entry};
+use etch_tls::text_file::{self, is_blank};
 
 use crate::bad_args;
 
@@ -16,6 +17,10 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     let dir = matches.text("certs-dir").to_owned();
     if dir.is_empty() {
         return Err(bad_args("empty string is passed to --certs-dir option"));
+    }
+    if !matches.is_given("endpoints") && matches.text("discovery-srv").is_empty() {
+        set_endpoints(matches, &Path::new(&dir).join(ENDPOINTS))
+            .map_err(|why| bad_args(format!("--certs-dir: {why}")))?;
     }
     let is_plain = |endpoint: &&String| {
         etch_net::Address::of_endpoint(endpoint, true).is_ok_and(|address| !address.tls)
@@ -43,4 +48,25 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
         matches.set("peer-key", &member.key).map_err(bad_args)?;
     }
     Ok(())
+}
+
+/// Sets `--endpoints` from a file, if the file exists. Commas or blanks separate the endpoints, and
+/// `#` begins a comment.
+fn set_endpoints(matches: &mut Matches, path: &Path) -> anyhow::Result<()> {
+    if !has_entry(path)? {
+        return Ok(());
+    }
+    let path = path.display().to_string();
+    let mut endpoints = Vec::new();
+    let text = text_file::read(&path)?;
+    for (line, number) in text.lines().zip(1..) {
+        let words = line.split('#').next().unwrap_or_default().split(|c| c == ',' || is_blank(c));
+        for endpoint in words.filter(|word| !word.is_empty()) {
+            etch_net::Address::of_endpoint(endpoint, true)
+                .map_err(|why| anyhow::anyhow!("{path}: line {number}: {why}"))?;
+            endpoints.push(endpoint);
+        }
+    }
+    anyhow::ensure!(!endpoints.is_empty(), "{path} has no endpoints");
+    matches.set("endpoints", &endpoints.join(","))
 }

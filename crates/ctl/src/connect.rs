@@ -132,6 +132,15 @@ impl Ctl {
         self.runtime.block_on(work)
     }
 
+    /// Returns the user of the login, or else of the client certificate. Returns `None` for a token.
+    pub fn user_name(&self) -> Option<String> {
+        match &self.config {
+            Config { token, .. } if !token.is_empty() => None,
+            Config { username, .. } if !username.is_empty() => Some(username.clone()),
+            _ => etch_tls::certs_dir::user_of(self.matches.text("cert")).ok(),
+        }
+    }
+
     /// Returns the value of `--command-timeout`.
     pub fn limit(&self) -> Duration {
         self.limit

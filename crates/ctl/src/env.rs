@@ -69,14 +69,23 @@ fn look(flags: &[Flag], variables: &[(String, String)]) -> EnvMatches {
 /// Sets the flags that are not on the command line from their environment variables.
 ///
 /// # Errors
-/// Fails if a global flag is set both on the command line and by a variable, or if the value for a
-/// flag is not UTF-8.
+/// Fails if the value for a flag is not UTF-8. Under the name `etcdctl`, it also fails if a global
+/// flag is set both on the command line and by a variable. Otherwise the flag wins.
 pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     let mut variables: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, words::from_os(value))))
         .collect();
     for other in OF_CLUSTER.iter().filter(|name| matches.flags.iter().all(|f| f.name != **name)) {
         variables.retain(|(name, _)| *name != variable(other));
+    }
+    if matches.program.has_own_name() {
+        let given = matches.flags.iter().filter(|flag| flag.given && is_global(flag.name));
+        // `--user name:password` also stands for the password, which belongs to the variable's user.
+        let replaces_login = matches.text("user").contains(':')
+            && variables.iter().any(|(name, _)| *name == variable("user"));
+        for flag in given.map(|flag| flag.name).chain(replaces_login.then_some("password")) {
+            variables.retain(|(name, _)| *name != variable(flag));
+        }
     }
     for end in variables.iter().filter_map(|(name, _)| name.strip_prefix("ETCHCTL_")) {
         log::line("warn", &format!("ETCHCTL_{end} is ignored; variables begin with {PREFIX}"), &[]);

@@ -1,19 +1,35 @@
 //! `get`: reads a key or a range of keys. Large ranges are streamed.
 
+use std::time::Duration;
+
+use etch_cli::columns::visible;
 use etch_cli::{Command, Failure, Flag, Matches};
 use etch_client::{Client, Error, EtcdError, Get, RangeStream, SortOrder, SortTarget, pb};
 
-use crate::connect::Ctl;
+use crate::connect::{Ctl, span};
 use crate::display::{Display, Format, decoded, print};
 use crate::fail::failed;
 use crate::read_ahead::ReadAhead;
-use crate::{bad_args, bad_feature, groups, surplus, words};
+use crate::{bad_args, bad_feature, exit, follow, groups, surplus, trace, words};
 
 /// Returns the definition of the `get` command.
 pub fn command() -> Command {
     let usage = "get [options] <key> [range_end]";
-    let flags = flags().into_iter().chain(decoded::flags()).collect();
+    let flags = flags().into_iter().chain(decoded::flags()).chain(own_flags()).collect();
     Command::new(usage, "Gets the key or a range of keys", run).group(groups::KV).flags(flags)
+}
+
+fn own_flags() -> [Flag; 3] {
+    [
+        Flag::switch(
+            "raw",
+            "Print exactly the bytes of one value, and fail if the key does not exist",
+        ),
+        Flag::switch("wait", "Wait until the key, or a key of the range, exists"),
+        Flag::duration("wait-timeout", 0, "Fail if --wait takes longer (0 is no limit)")
+            .with_units(),
+    ]
+    .map(Flag::own)
 }
 
 /// Returns the flags of `get`, which `get` lines in `txn` also accept.
@@ -47,14 +63,27 @@ pub fn flags() -> Vec<Flag> {
 
 fn run(matches: &Matches) -> Result<(), Failure> {
     let request = request(matches)?.into_request();
-    let mut ctl = Ctl::new(matches)?;
+    check_own_flags(matches, &request)?;
+    let waits = matches.is_on("wait");
+    if waits && !matches.is_on("debug") {
+        trace::connections("get");
+    }
+    let mut ctl = if waits { Ctl::lasting(matches)? } else { Ctl::new(matches)? };
     ctl.display.value_only = matches.is_on("print-value-only");
     ctl.display.set_decode(matches, request.keys_only)?;
     let refused = refused(matches, &ctl.display);
-    if refused.is_none() && ctl.display.format != Format::Table && is_long(&request) {
+    let is_raw = matches.is_on("raw");
+    if is_raw && (ctl.display.format != Format::Simple || ctl.display.hex) {
+        return Err(bad_args("--raw is only for `--write-out=simple`, without `--hex`"));
+    }
+    if !waits && refused.is_none() && ctl.display.format != Format::Table && is_long(&request) {
         return ctl.run(print_long(&ctl, request));
     }
-    let answer = if matches.is_on("stream") {
+    let key = visible(&request.key);
+    let answer = if waits {
+        refused.clone().map_or(Ok(()), Err)?;
+        ctl.run(wait(&ctl, request))?
+    } else if matches.is_on("stream") {
         ctl.ask(async |client| gather(stream(&client, request)).await)?
     } else {
         ctl.ask(async |client| client.kv().range(client.options().clone(), request).await)?
@@ -62,8 +91,41 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     // As in etcdctl, an error from the cluster takes precedence over an unsuitable output format.
     match refused {
         Some(failure) => Err(failure),
-        None => ctl.display.get(&answer),
+        None if !is_raw => ctl.display.get(&answer),
+        None => match answer.kvs.first() {
+            Some(kv) => print(&kv.value),
+            None => Err(Failure::new(exit::ERROR, format!("the key {key} does not exist"))),
+        },
     }
+}
+
+/// Refuses the flags that `--raw` and `--wait` would ignore.
+fn check_own_flags(matches: &Matches, request: &pb::RangeRequest) -> Result<(), Failure> {
+    let has_no_value = request.keys_only || request.count_only || matches.is_on("decode");
+    if matches.is_on("raw") && (has_no_value || !request.range_end.is_empty()) {
+        return Err(bad_args(
+            "--raw needs one key, without --keys-only, --count-only and --decode",
+        ));
+    }
+    if matches.is_on("wait") && (request.revision > 0 || request.serializable || request.count_only)
+    {
+        return Err(bad_args("--wait cannot be set with --rev, --consistency=s or --count-only"));
+    }
+    if matches.is_given("wait-timeout")
+        && (!matches.is_on("wait") || matches.duration_ns("wait-timeout") < 0)
+    {
+        return Err(bad_args("--wait-timeout needs --wait, and cannot be negative"));
+    }
+    Ok(())
+}
+
+/// Waits until `request` finds a key, for at most `--wait-timeout`.
+async fn wait(ctl: &Ctl, request: pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
+    let limit = span(&ctl.matches, "wait-timeout");
+    let limit = if limit.is_zero() { Duration::MAX } else { limit };
+    let why = format!("--wait-timeout has passed while waiting for {}", visible(&request.key));
+    let answer = tokio::time::timeout(limit, follow::wait_for(&ctl.client, request)).await;
+    answer.map_err(|_| Failure::new(exit::ERROR, why))?
 }
 
 /// Returns an error if the output format does not support `--count-only` or `--print-value-only`.

@@ -6,6 +6,7 @@ use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
 
 use etch_cli::columns::{columns, shorten, visible};
+use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches, print_line};
 use etch_client::{Client, Compare, Error, EtcdError, KeyValue, Watch, put};
 use etch_values::{Decoded, View};
@@ -26,7 +27,7 @@ const SUMMARY_WIDTH: usize = 60;
 pub fn command() -> Command {
     Command::new("history [options] <key>", "Shows the earlier versions of a key, or puts one back", run)
         .long(LONG)
-        .example("  etchctl history config\n  etchctl history config --diff 17\n  etchctl history config --put-back 17\n  etchctl history --deleted /registry/pods/")
+        .example("  etchctl history config\n  etchctl history config --diff 17\n  etchctl history config --put-back 17\n  etchctl history --deleted /registry/pods/\n  etchctl history --prefix shop/ --since 17")
         .group(groups::KV)
         .own()
         .flags(vec![
@@ -38,6 +39,8 @@ pub fn command() -> Command {
             Flag::switch("show-managed-fields", "Print the managedFields of Kubernetes' objects"),
             Flag::switch("raw", "With --rev, print the stored bytes, also of an object of Kubernetes"),
             Flag::switch("deleted", "Take the key as a prefix, and list the keys with it that are deleted"),
+            Flag::switch("prefix", "Take the key as a prefix, and list the changes of all keys with it"),
+            Flag::int("since", 0, "With --prefix, list all changes after this revision"),
         ])
 }
 
@@ -54,6 +57,14 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if matches.is_on("deleted") && !is_list {
         return Err(bad_args("`--deleted` cannot be set with `--rev`, `--diff` or `--put-back`"));
     }
+    if matches.is_on("prefix") && (!is_list || matches.is_on("deleted")) {
+        return Err(bad_args(
+            "`--prefix` cannot be set with `--rev`, `--diff`, `--put-back` or `--deleted`",
+        ));
+    }
+    if matches.is_given("since") && (!matches.is_on("prefix") || matches.number("since") < 0) {
+        return Err(bad_args("`--since` needs `--prefix`, and cannot be negative"));
+    }
     if matches.is_on("raw") && (rev == 0 || diff != 0) {
         return Err(bad_args("`--raw` needs `--rev`, without `--diff`"));
     }
@@ -65,6 +76,10 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let limit = limit.unwrap_or(usize::MAX);
     if matches.is_on("deleted") {
         return list_deleted(&ctl, &key, limit);
+    }
+    if matches.is_on("prefix") {
+        let lists_all = matches.is_given("since") && !matches.is_given("limit");
+        return list_changes(&ctl, &key, if lists_all { usize::MAX } else { limit });
     }
     let mut kept = VecDeque::new();
     let keep = |kv: KeyValue| {
@@ -148,6 +163,73 @@ fn print_value(display: Display, kv: &KeyValue, view: View, is_raw: bool) -> Res
     print(&out)
 }
 
+/// Folds the changes below `prefix` up to the present into a value, oldest first. It begins after
+/// the revision `since`, or else after the last compaction, whose revision (or 0) it returns too.
+async fn changes<T: Default>(
+    client: &Client,
+    prefix: &[u8],
+    since: Option<i64>,
+    limit: Duration,
+    mut add: impl FnMut(&mut T, KeyValue),
+) -> Result<(T, i64), Error> {
+    let counted = client.get(prefix.to_vec()).prefix().count_only().await?;
+    let last = counted.header.unwrap_or_default().revision;
+    if since > Some(last) {
+        return Err(EtcdError::FutureRev.into());
+    }
+    let mut progress = Progress::counting("reading", "changes", None).or_lines();
+    let (mut all, mut next, mut compacted) = (T::default(), since.unwrap_or(0) + 1, 0);
+    while next <= last {
+        let mut each = |kv| {
+            progress.add(1);
+            add(&mut all, kv);
+        };
+        let keys = client.watch(prefix.to_vec()).prefix();
+        match watch(client, keys, &mut next, last, limit, &mut each).await {
+            Err(Error::Compacted { revision }) if since.is_none() => {
+                (all, next, compacted) = (T::default(), revision + 1, revision);
+            }
+            other => other?,
+        }
+    }
+    Ok((all, compacted))
+}
+
+/// Lists the newest `limit` changes below `prefix`.
+fn list_changes(ctl: &Ctl, prefix: &[u8], limit: usize) -> Result<(), Failure> {
+    let Ctl { matches, display, .. } = ctl;
+    let is_json = display.format == Format::Json;
+    let keep = |kept: &mut VecDeque<KeyValue>, kv: KeyValue| {
+        // Copy the bytes, because a `Bytes` slice would keep the whole response in memory.
+        let value = if is_json { kv.value.to_vec() } else { Vec::new() };
+        kept.push_front(KeyValue { key: kv.key.to_vec().into(), value: value.into(), ..kv });
+        kept.truncate(limit.saturating_add(1));
+    };
+    let since = matches.is_given("since").then(|| matches.number("since"));
+    let read = ctl.try_ask(async |client| changes(&client, prefix, since, ctl.limit(), keep).await);
+    let (mut kept, compacted) = read.map_err(|error| match error {
+        Error::Compacted { revision } => failed(error)
+            .because(format!("the cluster still has the changes for --since {revision}")),
+        _ => failed(error),
+    })?;
+    let kept = &*kept.make_contiguous();
+    if is_json && kept.iter().take(limit).any(|kv| is_hidden(kv, decoded::view(matches))) {
+        return Err(bad_args("`-w json` prints the data of Secrets: add --show-secrets"));
+    }
+    if compacted > 0 && kept.len() <= limit {
+        eprintln!("The changes up to revision {compacted} are compacted.");
+    }
+    let row = |at: usize| {
+        let change = match kept[at].version {
+            0 => "deleted",
+            1 => "created",
+            _ => "changed",
+        };
+        vec![kept[at].mod_revision.to_string(), change.into(), visible(&kept[at].key)]
+    };
+    print_list(display.format, kept, limit, &["REVISION", "CHANGE", "KEY"], row)
+}
+
 /// Returns the deletions of the keys with `prefix` that have not been recreated, newest first, and
 /// the revision of the last compaction, or 0.
 async fn deletions(
@@ -155,41 +237,14 @@ async fn deletions(
     prefix: &[u8],
     limit: Duration,
 ) -> Result<(Vec<KeyValue>, i64), Error> {
-    let last = client
-        .get(prefix.to_vec())
-        .prefix()
-        .count_only()
-        .await?
-        .header
-        .unwrap_or_default()
-        .revision;
-    let mut deleted = BTreeMap::new();
-    let mut compacted = 0;
-    let mut next = 1;
-    while next <= last {
-        // Copy the key, because a `Bytes` slice would keep the whole response in memory.
-        let mut note = |kv: KeyValue| {
-            match is_deletion(&kv) {
-                true => deleted.insert(kv.key.to_vec(), kv.mod_revision),
-                false => deleted.remove(&kv.key[..]),
-            };
+    // Copy the key, because a `Bytes` slice would keep the whole response in memory.
+    let note = |deleted: &mut BTreeMap<Vec<u8>, i64>, kv: KeyValue| {
+        match is_deletion(&kv) {
+            true => deleted.insert(kv.key.to_vec(), kv.mod_revision),
+            false => deleted.remove(&kv.key[..]),
         };
-        match watch(
-            client,
-            client.watch(prefix.to_vec()).prefix(),
-            &mut next,
-            last,
-            limit,
-            &mut note,
-        )
-        .await
-        {
-            Err(Error::Compacted { revision }) => {
-                (deleted, next, compacted) = (BTreeMap::new(), revision + 1, revision);
-            }
-            other => other?,
-        }
-    }
+    };
+    let (deleted, compacted) = changes(client, prefix, None, limit, note).await?;
     let mut deleted: Vec<_> = deleted
         .into_iter()
         .map(|(key, mod_revision)| KeyValue {

@@ -68,7 +68,7 @@ pub fn global_flags() -> Vec<Flag> {
             "insecure-skip-tls-verify",
             "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
         ),
-        Flag::text("certs-dir", "", "directory of a user or member, made by etch certs; replaces --cacert, --cert and --key").own(),
+        Flag::text("certs-dir", "", "directory of a user or member, made by etch certs; replaces --cacert, --cert and --key, and can name the endpoints").own(),
         Flag::text("cert", "", "identify secure client using this TLS certificate file"),
         Flag::text("key", "", "identify secure client using this TLS key file"),
         Flag::text(

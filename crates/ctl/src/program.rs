@@ -5,7 +5,7 @@ use etch_cli::{Command, Flag, Program};
 use crate::groups::{AUTHENTICATION, CLUSTER, CONCURRENCY, KV, UTILITY};
 use crate::{
     alarm, auth, check, cluster, compaction, completion, defrag, del, downgrade, elect, endpoint,
-    export, get, history, import, lease, lock, member, mirror, move_leader, options, put, role,
+    export, get, history, import, lease, lock, ls, member, mirror, move_leader, options, put, role,
     snapshot, top, txn, usage, user, version, watch, words,
 };
 
@@ -19,6 +19,7 @@ pub fn program(name: &'static str) -> Program {
                 get::command(),
                 put::command(),
                 del::command(),
+                ls::command(),
                 history::command(),
                 export::command(),
                 import::command(),

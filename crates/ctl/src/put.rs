@@ -4,11 +4,13 @@ use std::io::Read as _;
 
 use bytes::Bytes;
 use etch_cli::{Command, Failure, Flag, Matches};
-use etch_client::Put;
+use etch_client::pb::response_op::Response;
+use etch_client::{Client, Compare, Error, Put, pb};
 use etch_gotext as go;
 
-use crate::connect::Ctl;
-use crate::{bad_args, groups, surplus, words};
+use crate::connect::{Ctl, span};
+use crate::fail::failed;
+use crate::{bad_args, exit, groups, surplus, words};
 
 const LONG: &str = "
 Puts the given key into the store.
@@ -36,7 +38,18 @@ pub fn command() -> Command {
     Command::new(usage, "Puts the given key into the store", run)
         .long(LONG)
         .group(groups::KV)
-        .flags(flags())
+        .flags([flags(), own_flags()].concat())
+}
+
+fn own_flags() -> Vec<Flag> {
+    let if_revision =
+        "Fail unless the key's mod_revision is this; 0 means that the key must not exist";
+    vec![
+        Flag::duration("ttl", 0, "Attach a new lease, so that the key expires after this time")
+            .with_units()
+            .own(),
+        Flag::int("if-revision", 0, if_revision).own(),
+    ]
 }
 
 /// Returns the flags of `put`, which `put` lines in `txn` also accept.
@@ -50,11 +63,67 @@ pub fn flags() -> Vec<Flag> {
 }
 
 fn run(matches: &Matches) -> Result<(), Failure> {
-    let request = request(matches, from_stdin)?.into_request();
+    let ttl = ttl(matches)?;
+    let expected = matches.is_given("if-revision").then(|| matches.number("if-revision"));
+    if expected.is_some_and(i64::is_negative) {
+        return Err(bad_args("--if-revision cannot be negative"));
+    }
+    let mut request = request(matches, from_stdin)?.into_request();
     let ctl = Ctl::new(matches)?;
-    let answer =
-        ctl.ask(async |client| client.kv().put(client.options().clone(), request).await)?;
-    ctl.display.put(&answer)
+    if let Some(seconds) = ttl {
+        request.lease = ctl.ask(async |client| client.lease_grant(seconds).await)?.id;
+    }
+    let lease = request.lease;
+    let answer = ctl.try_ask(async |client| write(&client, request, expected).await);
+    let is_unwritten =
+        answer.as_ref().map_or_else(|error| !error.may_have_happened(), Result::is_err);
+    if ttl.is_some() && is_unwritten {
+        // If this fails, the unused lease expires by itself.
+        let _ = ctl.try_ask(async |client| client.lease_revoke(lease).await);
+    }
+    let why = match answer.map_err(failed)? {
+        Ok(answer) => return ctl.display.put(&answer),
+        Err(0) => "the key does not exist".to_owned(),
+        Err(found) => format!("the key has the revision {found}"),
+    };
+    Err(Failure::new(exit::ERROR, format!("--if-revision: {why}; nothing was written")))
+}
+
+/// Returns `--ttl` in seconds, rounded up.
+fn ttl(matches: &Matches) -> Result<Option<i64>, Failure> {
+    if !matches.is_given("ttl") {
+        return Ok(None);
+    }
+    if matches.is_given("lease") || matches.is_on("ignore-lease") {
+        return Err(bad_args("--ttl cannot be set with --lease or --ignore-lease"));
+    }
+    match span(matches, "ttl").as_secs_f64().ceil() as i64 {
+        0 => Err(bad_args("--ttl must be positive")),
+        seconds => Ok(Some(seconds)),
+    }
+}
+
+/// Sends the put. If the key's `mod_revision` is not `expected`, the inner error is that revision.
+async fn write(
+    client: &Client,
+    request: pb::PutRequest,
+    expected: Option<i64>,
+) -> Result<Result<pb::PutResponse, i64>, Error> {
+    let Some(expected) = expected else {
+        return client.kv().put(client.options().clone(), request).await.map(Ok);
+    };
+    let key = request.key.clone();
+    let txn = client.txn().when(Compare::mod_revision(key.clone()).equal(expected));
+    let mut answer = txn.then(request).otherwise(etch_client::get(key).keys_only()).await?;
+    match answer.responses.pop().and_then(|op| op.response) {
+        Some(Response::ResponsePut(put)) => {
+            Ok(Ok(pb::PutResponse { header: answer.header, ..put }))
+        }
+        Some(Response::ResponseRange(range)) => {
+            Ok(Err(range.kvs.first().map_or(0, |kv| kv.mod_revision)))
+        }
+        _ => Err(Error::Malformed("the transaction's response has no result".into())),
+    }
 }
 
 /// Builds the put request. `elsewhere` supplies the value if it is not given as an argument.

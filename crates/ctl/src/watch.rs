@@ -1,8 +1,13 @@
 //! `watch`: prints the events of keys, and optionally runs a command for each event.
 
+use std::collections::BTreeSet;
+
 use anyhow::{anyhow, bail};
 use etch_cli::{Command, Failure, Flag, Matches};
-use etch_client::{Client, Code, Error, Watch, WatchStream, pb};
+use etch_client::mirror::PrefixUpdate;
+use etch_client::{
+    Client, Code, Error, Event, EventType, KeyRange, KeyValue, Watch, WatchStream, pb,
+};
 use etch_gotext as go;
 use tokio::sync::mpsc;
 use tokio::task::{LocalSet, spawn_local};
@@ -11,6 +16,7 @@ use crate::connect::Ctl;
 use crate::display::watch::{WatchOutput, kind};
 use crate::display::{Display, decoded, print};
 use crate::fail::{failed, text};
+use crate::follow::Follower;
 use crate::line::{self, invalid};
 use crate::read_ahead::ReadAhead;
 use crate::{bad_args, exec, exit, groups, surplus, trace, words};
@@ -28,9 +34,11 @@ const EXCLUSIVE: &str = "`range_end` and `--prefix` are mutually exclusive";
 /// Returns the definition of the `watch` command.
 pub fn command() -> Command {
     let usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]";
+    let initial = "First report the existing keys as events, and continue after a compaction";
+    let initial = Flag::switch("initial", initial).own();
     Command::new(usage, "Watches events stream on keys or prefixes", run)
         .group(groups::KV)
-        .flags(flags().into_iter().chain(decoded::flags()).collect())
+        .flags(flags().into_iter().chain(decoded::flags()).chain([initial]).collect())
 }
 
 fn flags() -> Vec<Flag> {
@@ -45,6 +53,12 @@ fn flags() -> Vec<Flag> {
 
 fn run(matches: &Matches) -> Result<(), Failure> {
     let given = EnvRange::from_env()?;
+    let excluded = ["interactive", "rev", "prev-kv", "progress-notify"];
+    if matches.is_on("initial")
+        && let Some(flag) = excluded.iter().find(|flag| matches.is_given(flag))
+    {
+        return Err(bad_args(format!("--initial cannot be set with --{flag}")));
+    }
     if matches.is_on("interactive") {
         if !matches.args.is_empty() {
             surplus::refuse(matches, bad_args("watch --interactive takes no arguments"))?;
@@ -57,6 +71,9 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     surplus::check_keys(matches, &asked.spec.keys)?;
     let ctl = lasting(matches)?;
     let spec = asked.spec.check().map_err(bad_args)?;
+    if matches.is_on("initial") {
+        return ctl.run(keep_current(&ctl, &spec.range(), &asked.exec));
+    }
     ctl.run(async {
         follow(spec.watch(&ctl.client).await, ctl.display, &asked.exec).await?;
         Err(Failure::new(exit::INTERRUPTED, "watch is canceled by the server"))
@@ -151,6 +168,17 @@ impl Spec {
         if is_range && self.prefix { Err(anyhow!(EXCLUSIVE)) } else { Ok(self) }
     }
 
+    fn range(&self) -> KeyRange {
+        let key = words::bytes(&self.keys[0]);
+        match self.prefix {
+            true => KeyRange::prefix(key),
+            false => KeyRange::new(
+                key,
+                self.keys.get(1).map(|end| words::bytes(end)).unwrap_or_default(),
+            ),
+        }
+    }
+
     fn watch(&self, client: &Client) -> Watch {
         let mut watch = client.watch(words::bytes(&self.keys[0])).rev(self.rev).require_leader();
         if let [_, end] = &self.keys[..] {
@@ -205,6 +233,45 @@ async fn follow(
     Ok(())
 }
 
+/// Like [`follow`], but begins with a `PUT` for each existing key. If events are lost, it reports
+/// all keys again, after a `DELETE` for each key that is gone.
+async fn keep_current(ctl: &Ctl, range: &KeyRange, exec: &[String]) -> Result<(), Failure> {
+    let deletion = |key: Vec<u8>, mod_revision| {
+        let kv = KeyValue { key: key.into(), mod_revision, ..KeyValue::default() };
+        Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv: None }
+    };
+    let mut follower = Follower::new(&ctl.client, range);
+    let mut known: BTreeSet<Vec<u8>> = BTreeSet::new();
+    loop {
+        let (revision, update) = follower.next().await?;
+        let events = match update {
+            PrefixUpdate::Changes(events) => events,
+            PrefixUpdate::State(kvs) => {
+                let mut gone = std::mem::take(&mut known);
+                for kv in &kvs {
+                    gone.remove(&kv.key[..]);
+                }
+                let puts = kvs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() });
+                gone.into_iter().map(|key| deletion(key, revision)).chain(puts).collect()
+            }
+        };
+        for (event, kv) in events.iter().filter_map(|event| Some((event, event.kv.as_ref()?))) {
+            match event.r#type() {
+                EventType::Put => known.insert(kv.key.to_vec()),
+                EventType::Delete => known.remove(&kv.key[..]),
+            };
+        }
+        // The command also learns that there is no key, so that it can remove outdated files.
+        let absence = events.is_empty().then(|| deletion(range.start().to_vec(), revision));
+        let header = pb::ResponseHeader { revision, ..pb::ResponseHeader::default() };
+        let watched = WatchOutput { header, events, ..WatchOutput::default() };
+        ctl.display.watched(&watched)?;
+        for event in watched.events.iter().chain(&absence).filter(|_| !exec.is_empty()) {
+            run_for(event, revision, exec).await?;
+        }
+    }
+}
+
 /// Formats the error of a watch that could not be created. As in Go's client, the server's text is
 /// shown unchanged: a full gRPC status for an authorization error, and only the reason for an
 /// invalid range.
@@ -233,11 +300,7 @@ fn over(display: &Display, why: &str, last: WatchOutput) -> Result<(), Failure> 
     display.watched(&WatchOutput { canceled: true, ..last })
 }
 
-async fn run_for(
-    event: &etch_client::Event,
-    revision: i64,
-    exec: &[String],
-) -> Result<(), Failure> {
+async fn run_for(event: &Event, revision: i64, exec: &[String]) -> Result<(), Failure> {
     let kv = event.kv.clone().unwrap_or_default();
     let variables = vec![
         ("ETCD_WATCH_REVISION", revision.to_string().into()),

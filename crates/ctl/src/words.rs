@@ -14,13 +14,14 @@ use crate::bad_args;
 
 /// The commands whose arguments are keys, values or the words of a command to execute, each with
 /// the position of the first such argument.
-const BINARY_ARGUMENTS: [(&str, usize); 11] = [
+const BINARY_ARGUMENTS: [(&str, usize); 12] = [
     ("del", 0),
     ("elect", 0),
     ("export", 0),
     ("get", 0),
     ("history", 0),
     ("lock", 0),
+    ("ls", 0),
     ("put", 0),
     ("role grant-permission", 1),
     ("role revoke-permission", 1),

@@ -7,7 +7,7 @@ use etch_cli::{Args, Command, Failure, Flag, Matches, Program};
 /// What each group of commands does. etcdctl's descriptions only repeat the name of the group.
 const GROUPS: [(&str, &str); 9] = [
     ("alarm", "Lists and clears alarms"),
-    ("auth", "Turns authentication on or off, and shows its status"),
+    ("auth", "Turns authentication on or off, and keeps users and roles in a file"),
     ("check", "Measures the performance and memory use of a cluster"),
     ("downgrade", "Prepares a cluster for an older release of etcd"),
     ("endpoint", "Shows the health, status and data hash of each endpoint"),

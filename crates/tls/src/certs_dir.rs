@@ -15,6 +15,8 @@ use crate::{Client, Named, Trust, names};
 pub const CA_CERT: &str = "ca.crt";
 /// The file with the CA's key, which only `etch certs` needs.
 pub const CA_KEY: &str = "ca.key";
+/// The file in a user's directory that lists the cluster's client URLs.
+pub const ENDPOINTS: &str = "endpoints";
 /// The common name in every member certificate. With `--certs-dir`, peer ports accept no other
 /// common name.
 pub const MEMBER_NAME: &str = "member";
@@ -134,6 +136,12 @@ fn is_signed(chain: &[u8], authorities: &[u8]) -> bool {
         .each_ref()
         .map(|ders| Vec::from_iter(ders.iter().flat_map(|der| Certificate::parse(der))));
     chain.iter().any(|own| authorities.iter().any(|issuer| own.is_signed_by(issuer, algorithms)))
+}
+
+/// Returns the user that a certificate file stands for: the common name of its first certificate.
+pub fn user_of(cert: &str) -> anyhow::Result<String> {
+    let der = CertificateDer::from_pem_slice(&crate::read_file(Path::new(cert))?)?;
+    Ok(Leaf::parse(&der).map_err(|why| anyhow!("{cert}: {why}"))?.common_name)
 }
 
 /// A host as it appears in certificates: an IPv6 address loses its brackets and zone.

@@ -55,6 +55,7 @@ var manual = []walk{
 	{parts: []string{"docs/developers/connecting.md#connect-to-a-local-server"}},
 	{parts: []string{"docs/developers/test-server.md"}},
 	{parts: []string{"docs/developers/keys.md"}},
+	{parts: []string{"docs/developers/configuration.md"}},
 	{parts: []string{"docs/developers/transactions.md"}},
 	{parts: []string{"docs/developers/watches.md"}},
 	{parts: []string{"docs/developers/leases.md"}},

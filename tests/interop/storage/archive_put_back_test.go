@@ -8,6 +8,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -40,11 +41,13 @@ func TestArchivePutBackObeys(t *testing.T) {
 	for _, program := range []string{"etch", "etcd"} {
 		t.Run(program, func(t *testing.T) {
 			t.Parallel()
-			// With this limit each key is sent alone, so thousands of writes are left at the signal.
+			// With this limit and this delay, the writes take many seconds, so most are left at the signal.
 			s := harness.StartServer(t, program, "--max-txn-ops=2")
 			events := harness.NewClient(t, s).Watch(t.Context(), "/many/0", clientv3.WithRev(1))
 			var out bytes.Buffer
-			cmd := a.Command(t, strings.Fields(putBack(s)+"--prefix=/many/")...)
+			link := harness.SlowLink{Listen: fmt.Sprint("127.0.0.1:", harness.FreePort(t)), Target: s.Endpoint(), Delay: 50 * time.Millisecond}
+			link.Start(t)
+			cmd := a.Command(t, strings.Fields(fmt.Sprintf("put-back rev:%d --apply --endpoints=%s --prefix=/many/", revision, link.Listen))...)
 			cmd.Stdout = &out
 			harness.Fine(t, cmd.Start())
 			harness.Next(t, events)

@@ -11,6 +11,7 @@ use etch_archive::format_time;
 use etch_cli::columns::visible;
 use etch_cli::{Failure, Matches, print_line};
 use etch_ctl::Ctl;
+use etch_ctl::plan::Change;
 
 use self::cluster::Cluster;
 use crate::keys::{Selection, Version};
@@ -18,11 +19,8 @@ use crate::tool::{Tool, fail};
 
 /// A key that differs between the archived state and the running cluster.
 struct Difference {
-    key: Bytes,
-    /// The archived version of the key, or `None` if the key did not exist then.
-    wanted: Option<Version>,
-    /// The key's `mod_revision` in the cluster, or 0 if the key is missing.
-    seen: i64,
+    /// The change to the archived version of the key.
+    change: Change,
     /// The reason for skipping the key, if it is skipped.
     skip: Option<&'static str>,
 }
@@ -56,8 +54,9 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         print_line(&difference.line())?;
     }
     let all = plan.len();
-    plan.retain(|difference| difference.skip.is_none());
-    let count = |sign| plan.iter().filter(|difference| difference.sign() == sign).count();
+    let chosen = plan.into_iter().filter(|difference| difference.skip.is_none());
+    let plan: Vec<_> = chosen.map(|difference| difference.change).collect();
+    let count = |sign| plan.iter().filter(|change| change.sign() == sign).count();
     print_line(&format!(
         "From rev:{}, {}: {} to create, {} to change, {} to delete; {equal} equal, {} skipped.",
         mark.revision,
@@ -109,15 +108,10 @@ fn compare(
     cluster.scan(revision, |key, value, seen| match wanted.remove(key) {
         Some(wanted) if wanted.value == value => equal += 1,
         // Copy the key, so that it does not keep the whole response in memory.
-        wanted => plan.push(Difference { key: key.to_vec().into(), wanted, seen, skip: None }),
+        wanted => plan.push(Difference::new(key.to_vec().into(), wanted, seen)),
     })?;
-    plan.extend(wanted.into_iter().map(|(key, wanted)| Difference {
-        key,
-        wanted: Some(wanted),
-        seen: 0,
-        skip: None,
-    }));
-    plan.sort_by(|a, b| a.key.cmp(&b.key));
+    plan.extend(wanted.into_iter().map(|(key, wanted)| Difference::new(key, Some(wanted), 0)));
+    plan.sort_by(|a, b| a.change.key.cmp(&b.change.key));
     Ok((plan, equal))
 }
 
@@ -126,13 +120,14 @@ fn choose(Cluster { ctl, tool, .. }: &Cluster<'_>, plan: &mut [Difference]) -> R
     let mut leases = BTreeMap::from([(0, true)]);
     for difference in plan {
         tool.check_signal()?;
-        difference.skip = match &difference.wanted {
+        let Change { value, lease, seen, .. } = &difference.change;
+        difference.skip = match value {
             None => (!ctl.matches.is_on("delete-extra"))
                 .then_some("it is newer; --delete-extra deletes it"),
-            Some(_) if difference.seen > 0 && !ctl.matches.is_on("overwrite") => {
+            Some(_) if *seen > 0 && !ctl.matches.is_on("overwrite") => {
                 Some("it has another value; --overwrite replaces that value")
             }
-            Some(Version { lease, .. }) => {
+            Some(_) => {
                 let is_alive = match leases.get(lease) {
                     Some(known) => *known,
                     None => {
@@ -149,18 +144,17 @@ fn choose(Cluster { ctl, tool, .. }: &Cluster<'_>, plan: &mut [Difference]) -> R
 }
 
 impl Difference {
-    fn sign(&self) -> char {
-        match (&self.wanted, self.seen) {
-            (None, _) => '-',
-            (Some(_), 0) => '+',
-            (Some(_), _) => '~',
-        }
+    /// `wanted` is the archived version of the key, or `None` if the key did not exist then.
+    fn new(key: Bytes, wanted: Option<Version>, seen: i64) -> Self {
+        let lease = wanted.as_ref().map_or(0, |wanted| wanted.lease);
+        let value = wanted.map(|wanted| wanted.value);
+        Self { change: Change { key, value, lease, seen }, skip: None }
     }
 
     fn line(&self) -> String {
         match self.skip {
-            None => format!("{} {}", self.sign(), visible(&self.key)),
-            Some(why) => format!("  {}  skipped: {why}", visible(&self.key)),
+            None => format!("{} {}", self.change.sign(), visible(&self.change.key)),
+            Some(why) => format!("  {}  skipped: {why}", visible(&self.change.key)),
         }
     }
 }

@@ -87,6 +87,14 @@ impl Display {
         print(&out)
     }
 
+    /// Returns whether to print JSON, for a command that otherwise has only the simple format.
+    pub fn is_json(&self) -> Result<bool, Failure> {
+        match self.format {
+            Format::Simple | Format::Json => Ok(self.format == Format::Json),
+            _ => Err(self.unsupported()),
+        }
+    }
+
     /// Returns the error for a command that does not support the chosen output format.
     pub fn unsupported(&self) -> Failure {
         let name = match self.format {

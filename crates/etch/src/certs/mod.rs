@@ -18,7 +18,8 @@ use crate::tool::{failure, say};
 const CREATE: &str = "Creates a CA, and certificates for members, root and other users.
 
 If the members have https:// URLs, the command also writes two files for their service: `members` is the member list for
-/etc/etcd/members, and `etcd.env` has the settings for /etc/default/etcd.";
+/etc/etcd/members, and `etcd.env` has the settings for /etc/default/etcd. Each new user gets a file `endpoints`,
+with port 2379 of each host in `members`.";
 
 /// The tree of commands.
 pub fn program() -> Program {
@@ -81,13 +82,13 @@ fn create(matches: &Matches) -> Result<()> {
     let days = check_days(matches.number("days"))?;
     Store::create(dir(matches))?;
     let store = Store::open(dir(matches))?;
-    let added = add_missing(&store, &requests, days)?;
     let has_tls = !members.is_empty() && members.iter().all(|(_, url)| url.starts_with("https://"));
     // Do not write the member list and the settings if a member or user has the name of one of these files,
     // because its directory has the same path.
     if has_tls && !requests.contains_key(MEMBERS) && !requests.contains_key(SETTINGS) {
         store.write_settings(&members)?;
     }
+    let added = add_missing(&store, &requests, days)?;
     let key = store.dir.join(CA_KEY);
     say(&format!("Made a CA. Keep {} secret, and off the members.\n{added}", key.display()))
 }

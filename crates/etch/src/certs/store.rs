@@ -85,6 +85,9 @@ impl Store {
         let mode = Permissions::from_mode(0o700);
         let mut new = tempfile::Builder::new().permissions(mode).tempdir_in(&self.dir)?;
         let paths = Paths::new(new.path(), kind);
+        if kind == Kind::User {
+            self.write_endpoints(new.path())?;
+        }
         write(&paths.key, &key.serialize_pem(), PRIVATE)?;
         self.write_certificates(&paths, &cert)?;
         let password = self.dir.join(PASSWORD);
@@ -107,6 +110,21 @@ impl Store {
         let entries: Vec<_> = members.iter().map(|(name, url)| format!("{name}={url}\n")).collect();
         write(self.dir.join(MEMBERS), &entries.concat(), PUBLIC)?;
         write(self.dir.join(SETTINGS), include_str!("etcd.env"), PUBLIC)
+    }
+
+    /// Writes the client URLs that the listed members have with [`SETTINGS`] into a user's directory.
+    /// Without a member list, the URLs are not known.
+    fn write_endpoints(&self, user_dir: &Path) -> Result<()> {
+        let list = self.dir.join(MEMBERS);
+        match fs::metadata(&list) {
+            Ok(metadata) if metadata.is_file() => {}
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("stat", &list)(e)),
+            _ => return Ok(()),
+        }
+        let members = etch_config::read_member_list("the member list", &list.to_string_lossy())?;
+        let hosts = members.entries().iter().filter_map(|entry| entry.url.rsplit_once(':'));
+        let urls: String = hosts.map(|(host, _)| format!("{host}:2379\n")).collect();
+        write(user_dir.join(etch_tls::certs_dir::ENDPOINTS), &urls, PUBLIC)
     }
 
     /// Writes the certificate of a member or user, and a copy of the CA bundle next to it.

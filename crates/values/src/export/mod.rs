@@ -6,7 +6,7 @@ mod read;
 mod tests;
 mod unicode;
 
-pub use read::read;
+pub use read::{Header, read, read_with_prefix};
 
 use crate::json::{bytes_field, escape};
 

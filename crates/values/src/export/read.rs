@@ -26,9 +26,32 @@ pub fn read(
     file: impl Read,
     each: &mut dyn FnMut(Record) -> anyhow::Result<()>,
 ) -> anyhow::Result<Option<i64>> {
+    Ok(read_with_prefix(file, None, each)?.revision)
+}
+
+/// What a file says about the export.
+#[derive(Default)]
+pub struct Header {
+    /// The revision of the export.
+    pub revision: Option<i64>,
+    /// The exported prefix. It is read only if it is replaced.
+    pub prefix: Option<Vec<u8>>,
+}
+
+/// Like [`read`], but replaces the exported prefix of each key with `new_prefix`, if that is given.
+///
+/// # Errors
+///
+/// With a new prefix, it also fails if the file names no prefix, or has a key without its prefix.
+pub fn read_with_prefix(
+    file: impl Read,
+    new_prefix: Option<&[u8]>,
+    each: &mut dyn FnMut(Record) -> anyhow::Result<()>,
+) -> anyhow::Result<Header> {
     let mut json = serde_json::Deserializer::from_reader(unicode::as_utf8(file));
+    let header = Header::default();
     let mut reader =
-        Reader { each, place: Place::Start, count: 0, has_values: false, revision: None };
+        Reader { each, new_prefix, place: Place::Start, count: 0, has_values: false, header };
     while reader.place != Place::End {
         (&mut reader).deserialize(&mut json).map_err(|error| anyhow!(describe(&error)))?;
     }
@@ -36,7 +59,7 @@ pub fn read(
         true => anyhow!(describe(&error)),
         false => anyhow!("line {}: text follows the end; import one file at a time", error.line()),
     })?;
-    Ok(reader.revision)
+    Ok(reader.header)
 }
 
 fn describe(error: &serde_json::Error) -> String {
@@ -80,14 +103,19 @@ struct Reader<'e> {
     place: Place,
     count: u64,
     has_values: bool,
-    revision: Option<i64>,
+    new_prefix: Option<&'e [u8]>,
+    header: Header,
 }
 
 impl Reader<'_> {
     fn object(&mut self, fields: &Fields) -> anyhow::Result<()> {
         self.place = match self.place {
             Place::Start if fields.get("format").is_some_and(|format| format == FORMAT) => {
-                self.revision = fields.get("revision").and_then(Value::as_i64);
+                self.header.revision = fields.get("revision").and_then(Value::as_i64);
+                if self.new_prefix.is_some() {
+                    let text = string(fields, "prefix")?.map(Vec::from);
+                    self.header.prefix = text.or(base64(fields, "prefix_base64")?);
+                }
                 check_version(fields).map(|()| Place::Export)
             }
             Place::Start if !fields.contains_key("header") => {
@@ -99,16 +127,26 @@ impl Reader<'_> {
             Place::Export => self.add(exported_key(fields)?).map(|()| Place::Export),
             Place::Kvs => self.add(response_key(fields)?).map(|()| Place::Kvs),
             _ => {
-                self.revision = fields.get("header").and_then(|header| header["revision"].as_i64());
+                self.header.revision =
+                    fields.get("header").and_then(|header| header["revision"].as_i64());
                 self.check_response(fields).map(|()| Place::End)
             }
         }?;
         Ok(())
     }
 
-    fn add(&mut self, record: Record) -> anyhow::Result<()> {
+    fn add(&mut self, mut record: Record) -> anyhow::Result<()> {
         if record.key.is_empty() {
             bail!("the key is empty");
+        }
+        if let Some(new) = self.new_prefix {
+            let Some(old) = &self.header.prefix else {
+                bail!("the first line has no \"prefix\" that --prefix could replace");
+            };
+            let Some(rest) = record.key.strip_prefix(&old[..]) else {
+                bail!("the key does not begin with the exported prefix {}", quote(old));
+            };
+            record.key = [new, rest].concat();
         }
         self.count += 1;
         self.has_values |= !record.value.is_empty();

@@ -1,4 +1,9 @@
-//! `auth`: enables and disables authentication, and shows its status.
+//! `auth`: enables and disables authentication, shows its status, and keeps users and roles in a
+//! file.
+
+mod apply;
+mod file;
+mod state;
 
 use etch_cli::{Command, Failure, Matches};
 use etch_client::{Client, EtcdError};
@@ -10,11 +15,12 @@ use crate::{bad_args, groups};
 /// Returns the definition of the `auth` command.
 pub fn command() -> Command {
     let short = "Enable or disable authentication. Use `etcdctl auth --help` to see subcommands";
-    let children = vec![
+    let mut children = vec![
         Command::new("enable", "Enables authentication", enable),
         Command::new("disable", "Disables authentication", disable),
         Command::new("status", "Returns authentication status", status),
     ];
+    children.extend(apply::commands());
     Command::parent("auth <enable or disable>", short, children)
         .long("Enable or disable authentication")
         .group(groups::AUTHENTICATION)
