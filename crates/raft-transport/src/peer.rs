@@ -137,10 +137,10 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub(crate) fn new(id: u64, counters: Arc<Counters>) -> Peer {
+    pub(crate) fn new(id: u64) -> Peer {
         Peer {
             id,
-            counters,
+            counters: Arc::new(Counters::new(id)),
             posts: Notify::new(),
             urls: Mutex::default(),
             channels: Mutex::default(),

@@ -75,8 +75,8 @@ impl Transfers {
 pub struct PeerStats {
     /// The peer's member ID.
     pub member: u64,
-    /// Whether the peer is a current cluster member, as opposed to a removed member or a sender
-    /// that is not known as a member yet.
+    /// Whether the peer is a current cluster member, as opposed to a sender that is not
+    /// known as a member yet.
     pub is_peer: bool,
     /// Whether the peer is reachable.
     pub active: bool,

@@ -20,7 +20,7 @@ use crate::peer::{Dropped, Peer};
 use crate::queue::Bounds;
 use crate::settings::Settings;
 use crate::snapshot::{Outgoing, SnapshotSource};
-use crate::stats::{Counters, Stats};
+use crate::stats::Stats;
 use crate::{codec, lock};
 
 /// The maximum number of remotes: senders that are not known as members yet. Few members join a
@@ -73,7 +73,6 @@ pub struct Transport {
     pub(crate) headers: HeaderMap,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     is_stopped: AtomicBool,
-    counters: Mutex<BTreeMap<u64, Arc<Counters>>>,
     commands: UnboundedSender<Command>,
     /// The receiver for `commands`, stored here until [`Transport::run`] takes it.
     pub(crate) inbox: Mutex<Option<UnboundedReceiver<Command>>>,
@@ -110,7 +109,6 @@ impl Transport {
             dialer,
             peers: RwLock::default(),
             is_stopped: AtomicBool::new(false),
-            counters: Mutex::default(),
             commands,
             inbox: Mutex::new(Some(inbox)),
             term: watch::Sender::new(0),
@@ -205,7 +203,7 @@ impl Transport {
             return;
         }
         let known = peers.get(&member).cloned();
-        let peer = known.clone().unwrap_or_else(|| self.new_peer(member));
+        let peer = known.clone().unwrap_or_else(|| Arc::new(Peer::new(member)));
         peer.set_urls(parsed);
         let was_member = peer.counters.is_peer.swap(true, Relaxed);
         if known.is_none() {
@@ -257,7 +255,7 @@ impl Transport {
         if parsed.is_empty() || is_full || peers.contains_key(&member) || self.is_stopped() {
             return;
         }
-        let peer = self.new_peer(member);
+        let peer = Arc::new(Peer::new(member));
         peer.set_urls(parsed);
         peers.insert(member, Arc::clone(&peer));
         self.command(Command::Post(peer));
@@ -310,7 +308,7 @@ impl Transport {
 
     /// Returns the current statistics of all peers, for the metrics.
     pub fn stats(&self) -> Stats {
-        Stats { peers: lock(&self.counters).values().map(|counters| counters.read()).collect() }
+        Stats { peers: self.peers().values().map(|peer| peer.counters.read()).collect() }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -434,12 +432,6 @@ impl Transport {
             self.log(Event::Dropped { member, kind, channel, active });
         }
         self.owner.unreachable(member);
-    }
-
-    fn new_peer(&self, member: u64) -> Arc<Peer> {
-        let mut counters = lock(&self.counters);
-        let counters = counters.entry(member).or_insert_with(|| Arc::new(Counters::new(member)));
-        Arc::new(Peer::new(member, Arc::clone(counters)))
     }
 
     fn close(&self, peer: &Peer, drain: bool) {
