@@ -47,17 +47,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no leader: it refuses writes"
 
-      # Counts the writes that have failed after more than a second. A write that the member refuses, or that a client
-      # with a short timeout gives up, ends sooner.
+      # More writes fail than succeed. A member that lacks etch_writes_failed_total, such as etcd, counts the writes that
+      # have failed after more than a second.
       - alert: EtchWritesFail
         expr: |
-          (sum by (job, namespace) (rate(etcd_server_request_duration_seconds_count{job!~".*-replicas", type=~"Put|DeleteRange|Txn", success="false"}[3m]))
-            - sum by (job, namespace) (rate(etcd_server_request_duration_seconds_bucket{type=~"Put|DeleteRange|Txn", success="false", le="1.024"}[3m])))
-            / sum by (job, namespace) (rate(etcd_server_request_duration_seconds_count{type=~"Put|DeleteRange|Txn"}[3m])) > 0.5
+          sum by (job, namespace) (
+            rate(etch_writes_failed_total{job!~".*-replicas"}[3m]) or on (job, namespace, instance)
+              rate(etcd_server_request_duration_seconds_count{job!~".*-replicas", type=~"Put|DeleteRange|Txn", success="false"}[3m])
+              - ignoring (le) rate(etcd_server_request_duration_seconds_bucket{success="false", le="1.024"}[3m]))
+          > (sum by (job, namespace) (rate(etcd_server_request_duration_seconds_count{type=~"Put|DeleteRange|Txn", success="true"}[3m]))
+            or 0 * group by (job, namespace) (up))
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the writes to {{ $labels.job }} time out: etchctl cluster status names the cause"
+          summary: "Most writes to {{ $labels.job }} time out or are refused: etchctl cluster status names the cause"
 
       # A repair passes through several states, so the rule adds them up.
       - alert: EtchMemberWaits
@@ -140,13 +143,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} will reach its quota within a day: etchctl usage shows what takes the space"
 
-      # The log needs 64 MB for each new file.
+      # The log needs 64 MB and an inode for each new file.
       - alert: EtchDiskNearlyFull
-        expr: etch_disk_free_bytes{job!~".*-replicas"} < 128e6
+        expr: etch_disk_free_bytes{job!~".*-replicas"} < 128e6 or etch_disk_free_inodes{job!~".*-replicas"} < 100
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize }}B free for its {{ $labels.directory }} directory, and stops when the disk is full"
+          summary: "{{ $labels.instance }} has less than 128 MB or 100 inodes free for its {{ $labels.directory }} directory, and stops when the disk is full"
 
       - alert: EtchDiskFillsUp
         expr: |
@@ -206,14 +209,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} runs with --integrity-checks=off, and would serve damaged data"
 
-      # CPU, disk and network. A throttled process measures long times for everything, so it has only the first alert.
+      # CPU, disk and network. A process that lacks CPU time measures long times for everything, so it has only the first alert.
 
       - alert: EtchCPUThrottled
         expr: avg_over_time(etch_cpu_throttled_percent[5m]) >= 25
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A CPU limit throttles {{ $labels.instance }} for {{ $value | humanize }}% of the time: raise the limit, or find the load with etchctl top"
+          summary: "{{ $labels.instance }} waits for a CPU for {{ $value | humanize }}% of the time: raise its CPU limit or request, or find the load with etchctl top"
 
       - alert: EtchSlowDisk
         expr: |
@@ -233,7 +236,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a database commit takes {{ $value | humanizeDuration }} (99th percentile)"
 
-      # A throttled member answers late, so the other members measure slow round trips too.
+      # A member that lacks CPU time answers late, so the other members measure slow round trips too.
       - alert: EtchSlowPeer
         expr: |
           histogram_quantile(0.99, sum by (job, namespace, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
@@ -244,6 +247,14 @@ groups:
           summary: "{{ $labels.instance }}: a round trip to member {{ $labels.To }} takes {{ $value | humanizeDuration }}"
 
       # Requests and resources
+
+      # Without a leader, requests time out under any load.
+      - alert: EtchOverloaded
+        expr: rate(etch_overload_failures_total[3m]) >= 2 and etcd_server_has_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value | humanize }} requests a second are refused or time out. etchctl top shows the clients"
 
       - alert: EtchProposalsFail
         expr: increase(etcd_server_proposals_failed_total[15m]) > 5

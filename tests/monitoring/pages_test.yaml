@@ -73,13 +73,15 @@ tests:
       - {series: 'etcd_server_request_duration_seconds_count{job="etch-replicas", instance="b", type="Put", success="true"}', values: 0x20}
       - {series: 'etcd_server_request_duration_seconds_count{job="etch-replicas", instance="b", type="Put", success="false"}', values: 0+60x20}
       - {series: 'etcd_server_request_duration_seconds_bucket{job="etch-replicas", instance="b", type="Put", success="false", le="1.024"}', values: 0x20}
+      - {series: 'etch_writes_failed_total{job="etch-replicas", instance="b"}', values: 0+60x20}
+      - {series: 'etch_disk_free_inodes{job="etch-replicas", instance="b", directory="data"}', values: 0x20}
       - {series: 'etch_disk_free_bytes{job="etch-replicas", instance="b", directory="data"}', values: 1000x20}
     promql_expr_test:
       - expr: *paged
         eval_time: 20m
         exp_samples: []
 
-  - name: all writes time out for ten minutes
+  - name: all writes to etcd time out for ten minutes
     interval: 1m
     input_series:
       - {series: 'up{job="etch", instance="a"}', values: 1x20}
@@ -98,6 +100,77 @@ tests:
         eval_time: 14m
         exp_samples: []
 
+  - name: all clients give up early, and no write has ever succeeded
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'etch_writes_failed_total{job="etch", instance="a"}', values: 0x1 10+10x9 100x8}
+      - {series: 'etcd_server_request_duration_seconds_count{job="etch", instance="a", type="Put", success="false"}', values: 0x1 10+10x9 100x8}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="etch", instance="a", type="Put", success="false", le="1.024"}', values: 0x1 10+10x9 100x8}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="EtchWritesFail", job="etch"}', value: 1}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+
+  - name: a failed write counts once, and fewer failures than successes page nobody
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'etch_writes_failed_total{job="etch", instance="a"}', values: 0+40x20}
+      - {series: 'etcd_server_request_duration_seconds_count{job="etch", instance="a", type="Put", success="true"}', values: 0+60x20}
+      - {series: 'etcd_server_request_duration_seconds_count{job="etch", instance="a", type="Put", success="false"}', values: 0+40x20}
+      - {series: 'etcd_server_request_duration_seconds_bucket{job="etch", instance="a", type="Put", success="false", le="1.024"}', values: 0x20}
+    promql_expr_test:
+      - expr: *paged
+        eval_time: 20m
+        exp_samples: []
+
+  - name: a burst of refusals is no alert, but a lasting overload is a warning
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 1x30}
+      - {series: 'etch_overload_failures_total{job="etch", instance="a"}', values: 0 5000+60x9 6000+600x19}
+    promql_expr_test:
+      - expr: 'max_over_time(ALERTS{alertstate="firing"}[10m])'
+        eval_time: 10m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="EtchOverloaded", job="etch"}', value: 1}
+
+  - name: timeouts without a leader are no overload
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'etcd_server_has_leader{job="etch", instance="a"}', values: 0x20}
+      - {series: 'etch_overload_failures_total{job="etch", instance="a"}', values: 0+600x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="EtchNoLeader", job="etch"}', value: 1}
+
+  - name: a disk has free space, but no inodes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etch", instance="a"}', values: 1x20}
+      - {series: 'etch_disk_free_bytes{job="etch", instance="a", directory="data"}', values: 900000000x20}
+      - {series: 'etch_disk_free_inodes{job="etch", instance="a", directory="data"}', values: 5000x4 3x15}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="EtchDiskNearlyFull", job="etch"}', value: 1}
+
   - name: a disk is nearly full
     interval: 1m
     input_series:
@@ -115,7 +188,7 @@ tests:
         eval_time: 10m
         exp_samples: []
 
-  - name: throttling is not blamed on the disk
+  - name: a lack of CPU time is not blamed on the disk
     interval: 1m
     input_series:
       - {series: 'up{job="etch", instance="a"}', values: 1x20}

@@ -13,6 +13,7 @@ pub mod error;
 pub mod guard;
 pub mod internal;
 pub mod levels;
+pub mod lists;
 pub mod lock_queue;
 pub mod methods;
 pub mod pb;

@@ -17,6 +17,7 @@ mod map;
 pub mod mem;
 pub mod real;
 mod residency;
+pub mod space;
 
 pub(crate) use map::prefetch;
 pub use map::probe_page_cache;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use etch_disk::backend::{Backend, Bolt, Erased, Erasure, Received};
-use etch_disk::fs::real::free_space;
+use etch_disk::fs::space::free_space;
 use etch_os::log_info;
 use etch_os::logging::Logger;
 

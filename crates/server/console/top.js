@@ -7,7 +7,7 @@ import { ago, bytes, count, millis, rate } from './format.js';
 import { folderLink, remember } from './links.js';
 import { LIVE, Poll } from './poll.js';
 
-/** @typedef {'reads' | 'writes' | 'others' | 'events' | 'bytes' | 'timeUs'} Counter */
+/** @typedef {'reads' | 'writes' | 'others' | 'failed' | 'events' | 'bytes' | 'timeUs'} Counter */
 /** @typedef {Record<Counter, number> & { name: string, countedMs: number, connections: number, watchers: number }} Row */
 /** @typedef {{ countedMs: number, prefixes: Row[], users: Row[], clients: Row[] }} Busiest */
 /** @typedef {Omit<Row, 'countedMs'> & { requests: number }} Rates */
@@ -15,7 +15,7 @@ import { LIVE, Poll } from './poll.js';
 
 const SHOWN = 10;
 /** For each of these measures, the rows with the most are shown even if they are not among the first. */
-const ALSO_BY = /** @type {const} */ (['requests', 'events', 'watchers', 'connections']);
+const ALSO_BY = /** @type {const} */ (['requests', 'failed', 'events', 'watchers', 'connections']);
 const ALSO_SHOWN = 3;
 
 /** @type {{ measure: Measure, title: string, format: (value: number) => string, isHeld?: boolean }[]} */
@@ -24,6 +24,7 @@ const MEASURES = [
   { measure: 'reads', title: 'Reads', format: rate },
   { measure: 'writes', title: 'Writes', format: rate },
   { measure: 'others', title: 'Other', format: rate },
+  { measure: 'failed', title: 'Failed', format: rate },
   { measure: 'events', title: 'Events', format: rate },
   { measure: 'bytes', title: 'Bytes', format: (value) => `${bytes(value)}/s` },
   { measure: 'timeUs', title: 'Time', format: (value) => `${millis(value / 1000)}/s` },
@@ -67,7 +68,7 @@ function rates(rows, before, seconds) {
     const old = last && last.countedMs <= row.countedMs ? last : undefined;
     const of = /** @param {Counter} key */ (key) => Math.max(row[key] - (old?.[key] ?? 0), 0) / seconds;
     const [reads, writes, others] = [of('reads'), of('writes'), of('others')];
-    const rest = { events: of('events'), bytes: of('bytes'), timeUs: of('timeUs') };
+    const rest = { failed: of('failed'), events: of('events'), bytes: of('bytes'), timeUs: of('timeUs') };
     return { ...row, ...rest, reads, writes, others, requests: reads + writes + others };
   });
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etch_api::pb::etcdserverpb::AlarmType;
+use etch_cluster::health::Volume;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::Metrics;
@@ -147,6 +148,8 @@ fn server(metrics: &Metrics, member: &Member) {
     to.auth_revision.set_size(member.auth.revision());
     let alarms = member.alarms().list(AlarmType::None);
     to.alarms.set_only(alarms.iter().map(|a| [alarm_name(a.alarm), format!("{:x}", a.member_id)]));
+    let ids: Vec<String> = member.members().iter().map(|row| format!("{:x}", row.id)).collect();
+    to.alarms.retain(|[_, id], is_active| is_active > 0 || ids.contains(id));
 }
 
 fn mvcc(metrics: &Metrics, member: &Member) {
@@ -173,10 +176,6 @@ fn mvcc(metrics: &Metrics, member: &Member) {
 fn limits(metrics: &Metrics, shared: &Shared) {
     let to = &metrics.server;
     let memory = &shared.memory;
-    if memory.limit() == 0 {
-        // Without a limit, the `limits` thread may not be running.
-        memory.measure(0);
-    }
     to.quota_bytes.set(shared.quota());
     to.memory_limit.set_size(memory.limit());
     to.memory_used.set_size(memory.used());
@@ -196,10 +195,12 @@ fn limits(metrics: &Metrics, shared: &Shared) {
 fn resources(metrics: &Metrics, shared: &Shared) {
     let to = &metrics.server;
     let resources = shared.role.process().current().resources.clone();
-    to.cpu_throttled.set_size(resources.throttled_percent);
+    to.cpu_wait.set_size(resources.cpu_wait_percent);
     let series = |name: &String, bytes| ([name.clone()], i64::try_from(bytes).unwrap_or(i64::MAX));
     to.disk_free.replace(resources.volumes.iter().map(|one| series(&one.directory, one.free)));
     to.disk_size.replace(resources.volumes.iter().map(|one| series(&one.directory, one.size)));
+    let inodes = |one: &Volume| Some(series(&one.directory, one.free_inodes?));
+    to.disk_free_inodes.replace(resources.volumes.iter().filter_map(inodes));
 }
 
 fn rest(metrics: &Metrics, member: &Member, connections: &[Arc<Stats>]) {
@@ -218,15 +219,7 @@ fn rest(metrics: &Metrics, member: &Member, connections: &[Arc<Stats>]) {
     metrics.network.client_received.set(sum(|s| s.message_bytes_in.get()));
     metrics.network.client_sent.set(sum(|s| s.message_bytes_out.get()));
     let us = format!("{:x}", member.identity.member);
-    let members = member.members();
-    for row in members.iter() {
-        metrics.network.known_peers.set([&us, &format!("{:x}", row.id)], 1);
-    }
-    for removed in members.removed().map(|id| format!("{id:x}")) {
-        if metrics.network.known_peers.has([&us, &removed]) {
-            metrics.network.known_peers.set([&us, &removed], 0);
-        }
-    }
-    drop(members);
+    let known = |id: u64| ([us.clone(), format!("{id:x}")], 1);
+    metrics.network.known_peers.replace(member.members().iter().map(|row| known(row.id)));
     metrics.peers.set(us, member.peers.transport.stats());
 }

@@ -1,5 +1,6 @@
-//! The thread `resources`: it measures the free disk space, and whether the CPU, the disk or a link
-//! keeps being slow. The results are only reported, in the status and the metrics.
+//! The thread `resources`: it measures the free disk space, the waits for a CPU, whether the disk or a
+//! link keeps being slow, and whether requests keep failing. The results are only reported, in the
+//! status and the metrics.
 //!
 //! The thread is separate, because a file system that hangs blocks the call for its free space.
 
@@ -12,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use etch_cluster::health::{Resources, Volume};
 use etch_config::Config;
+use etch_disk::fs::space::Space;
 use etch_member::Member;
 use etch_os::metrics::Histogram;
 
-use crate::memory::cgroup;
 use crate::shared::Shared;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The number of intervals over which throttling and syncs are judged.
+/// The number of intervals over which CPU waits, syncs and failed requests are judged.
 const WINDOW: usize = 6;
 /// The number of buckets of the sync histogram that count as fast: those up to 512 ms.
 const FAST_BUCKETS: usize = 10;
@@ -29,8 +30,9 @@ const RETRANSMISSION: Duration = Duration::from_millis(200);
 const DELAYED_PROBES: usize = 4;
 /// The time that those probes cover.
 const PROBED_TIME: Duration = Duration::from_secs(60);
-/// The machine is overloaded if processes wait for a CPU for this percentage of the time.
-const OVERLOAD_PERCENT: f64 = 50.0;
+/// An interval shows an overload if this many requests have failed. A client that sends one request at a time causes
+/// at most five timeouts in an interval.
+const OVERLOAD_FAILURES: u64 = 10;
 
 /// Starts the thread. It ends with the member.
 pub fn start(shared: &Arc<Shared>, config: &Config) -> anyhow::Result<()> {
@@ -45,20 +47,21 @@ pub fn start(shared: &Arc<Shared>, config: &Config) -> anyhow::Result<()> {
 fn run(shared: &Shared, wal: &Path) {
     let member = &shared.member;
     let process = shared.role.process();
-    let (mut throttling, mut syncs) = (Throttling::default(), Syncs::default());
+    let (mut cpu_waits, mut syncs) = (CpuWaits::default(), Syncs::default());
+    let mut failures = Failures::default();
     let mut lacked_cpu_at: Option<Instant> = None;
     loop {
-        // Read the list each time, because a process can be moved to another cgroup.
-        let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let leadership = (member.view.leader() != 0).then(|| member.view.term());
+        let failed = member.metrics.server.overload_failures.get();
         let mut resources = Resources {
             volumes: volumes([("data", &member.snap_dir), ("wal", wal)]),
-            throttled_percent: throttling.measure(Path::new(cgroup::ROOT), &cgroups),
+            cpu_wait_percent: cpu_waits.measure(Path::new("/proc/self/task"), Instant::now()),
+            overload_failures: failures.measure(failed, leadership),
             slow_sync_ms: syncs.measure(&member.metrics.disk.wal_fsync),
             slow_links: slow_links(member),
             has_lacked_cpu: false,
         };
-        let pressure = fs::read_to_string("/proc/pressure/cpu").unwrap_or_default();
-        if resources.is_throttled() || is_overloaded(&pressure) {
+        if resources.lacks_cpu() {
             lacked_cpu_at = Some(Instant::now());
         }
         resources.has_lacked_cpu = lacked_cpu_at.is_some_and(|at| at.elapsed() <= PROBED_TIME);
@@ -74,11 +77,10 @@ fn run(shared: &Shared, wal: &Path) {
 fn volumes(directories: [(&str, &Path); 2]) -> Vec<Volume> {
     let measure = |(name, path): (&str, &Path)| {
         // Some file systems report no size. A lost directory stops the member by other means.
-        let stats = rustix::fs::statvfs(path).ok().filter(|stats| stats.f_blocks > 0)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-        let (free, size) = (bytes(stats.f_bavail), bytes(stats.f_blocks));
+        let Space { free, size, free_inodes } = Space::of(path).ok()??;
+        let volume = Volume { directory: name.into(), free, size, free_inodes };
         // Lossy: the result is only reported.
-        Some((path.metadata().ok()?.dev(), Volume { directory: name.into(), free, size }))
+        Some((path.metadata().ok()?.dev(), volume))
     };
     let mut found: Vec<(u64, Volume)> = directories.into_iter().filter_map(measure).collect();
     found.dedup_by_key(|(device, _)| *device);
@@ -91,45 +93,60 @@ fn slide<T>(window: &mut VecDeque<T>, value: T) {
     window.truncate(WINDOW);
 }
 
-/// Measures how much of the time a CPU limit stops the process.
+/// Measures how long the threads of the process are ready to run, but have no CPU. That time includes the throttling
+/// by a CPU limit, and the turns of other programs.
 #[derive(Default)]
-struct Throttling {
-    /// The last counts of all periods and of throttled periods, for each cgroup of the process.
-    counts: BTreeMap<PathBuf, (u64, u64)>,
-    /// The throttled percentage of each recent interval.
+struct CpuWaits {
+    /// The time of the last measurement, and the nanoseconds that each thread had waited until then.
+    last: Option<(Instant, BTreeMap<PathBuf, u64>)>,
+    /// The longest wait of any thread in each recent interval, as a percentage.
     window: VecDeque<u64>,
 }
 
-impl Throttling {
-    /// Ends an interval, and returns the throttled percentage of the window. `listed` is the text of
-    /// `/proc/self/cgroup`.
-    fn measure(&mut self, root: &Path, listed: &str) -> u64 {
-        let read = |(_, dir): (bool, PathBuf)| {
-            let stat = fs::read_to_string(dir.join("cpu.stat")).ok()?;
-            let count = |name| stat.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
-            Some((dir, (count("nr_periods ")?, count("nr_throttled ")?)))
+impl CpuWaits {
+    /// Ends an interval, and returns the average percentage of the window. `tasks` has a directory for each thread.
+    /// Returns 0 if the system does not report the waits.
+    fn measure(&mut self, tasks: &Path, now: Instant) -> u64 {
+        let read = |thread: fs::DirEntry| {
+            let stats = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            Some((thread.path(), stats.split(' ').nth(1)?.parse().ok()?))
         };
-        let counts =
-            cgroup::directories(root, listed, "cpu").into_iter().filter_map(read).collect();
-        let before = std::mem::replace(&mut self.counts, counts);
-        let percents = self.counts.iter().filter_map(|(dir, (periods, throttled))| {
-            let (old_periods, old_throttled) = before.get(dir)?;
-            // The kernel counts no period while the cgroup is idle.
-            let periods = periods.saturating_sub(*old_periods).max(periods_per_interval(dir)?);
-            Some(throttled.saturating_sub(*old_throttled) * 100 / periods)
-        });
-        slide(&mut self.window, percents.max().unwrap_or(0));
+        // Lossy: the result is only reported.
+        let threads = fs::read_dir(tasks).into_iter().flatten().flatten();
+        let waits: BTreeMap<PathBuf, u64> = threads.filter_map(read).collect();
+        if let Some((then, before)) = &self.last {
+            let added = |(thread, ns): (_, &u64)| Some(ns.saturating_sub(*before.get(thread)?));
+            let longest = Duration::from_nanos(waits.iter().filter_map(added).max().unwrap_or(0));
+            let share = longest.div_duration_f64(now.duration_since(*then));
+            // The kernel adds a wait when it ends, so a wait may have begun before the interval.
+            slide(&mut self.window, ((share * 100.0) as u64).min(100));
+        }
+        self.last = Some((now, waits));
         self.window.iter().sum::<u64>() / WINDOW as u64
     }
 }
 
-/// Returns how many periods of the CPU limit of the cgroup `dir` fit into an interval.
-fn periods_per_interval(dir: &Path) -> Option<u64> {
-    // Both files end with the period in microseconds, which is at most a second.
-    let read = |name| fs::read_to_string(dir.join(name)).ok();
-    let text = read("cpu.max").or_else(|| read("cpu.cfs_period_us"))?;
-    let period: u64 = text.split_whitespace().last()?.parse().ok()?;
-    (INTERVAL.as_micros() as u64).checked_div(period).filter(|count| *count > 0)
+/// Finds out whether requests keep being refused, or keep timing out.
+#[derive(Default)]
+struct Failures {
+    /// The last value of `etch_overload_failures_total`.
+    count: u64,
+    /// The term at that time, if the member had a leader.
+    leadership: Option<u64>,
+    /// The failures of each recent interval.
+    window: VecDeque<u64>,
+}
+
+impl Failures {
+    /// Ends an interval. Returns the failures of the window, if half of its intervals had many.
+    fn measure(&mut self, count: u64, leadership: Option<u64>) -> Option<u64> {
+        // Without a leader, requests time out under any load.
+        let had_leader = leadership.is_some() && leadership == self.leadership;
+        slide(&mut self.window, if had_leader { count - self.count } else { 0 });
+        (self.count, self.leadership) = (count, leadership);
+        let overloaded = self.window.iter().filter(|failed| **failed >= OVERLOAD_FAILURES);
+        (overloaded.count() >= WINDOW / 2).then(|| self.window.iter().sum())
+    }
 }
 
 /// Finds WAL syncs that keep being slow.
@@ -153,12 +170,6 @@ impl Syncs {
         let slow = self.window.iter().flatten().map(|seconds| (seconds * 1000.0) as u64);
         median_of_at_least(WINDOW / 2, slow.collect())
     }
-}
-
-/// Whether the text of `/proc/pressure/cpu` shows an overloaded machine in the last 10 s.
-fn is_overloaded(pressure: &str) -> bool {
-    let percent = pressure.strip_prefix("some avg10=").and_then(|rest| rest.split(' ').next());
-    percent.and_then(|text| text.parse().ok()).is_some_and(|value: f64| value >= OVERLOAD_PERCENT)
 }
 
 fn slow_links(member: &Member) -> Vec<(u64, u64)> {
@@ -221,35 +232,44 @@ mod tests {
     }
 
     #[test]
-    fn an_overload_shows_in_the_pressure_of_the_last_ten_seconds() {
-        assert!(is_overloaded("some avg10=97.12 avg60=20.00 avg300=4.00 total=1\n"));
-        assert!(!is_overloaded("some avg10=3.50 avg60=90.00 avg300=90.00 total=1\n"));
+    fn the_thread_that_waits_longest_for_a_cpu_counts() {
+        let tasks = tempfile::tempdir().unwrap();
+        let (mut waits, mut now) = (CpuWaits::default(), Instant::now());
+        let mut totals_ms = [900_000; 2];
+        let mut after = |added_ms: [u64; 2], intervals: usize| {
+            let interval = |_| {
+                for (thread, total) in totals_ms.iter_mut().enumerate() {
+                    *total += added_ms[thread];
+                    let dir = tasks.path().join(thread.to_string());
+                    fs::create_dir_all(&dir).unwrap();
+                    fs::write(dir.join("schedstat"), format!("7 {total}000000 3\n")).unwrap();
+                }
+                now += INTERVAL;
+                waits.measure(tasks.path(), now)
+            };
+            (0..intervals).map(interval).collect::<Vec<_>>().pop()
+        };
+        assert_eq!(after([0, 0], 2), Some(0), "earlier waits do not count");
+        assert_eq!(after([0, 60_000], 1), Some(16), "one stall is one interval");
+        assert_eq!(after([1250, 3750], 6), Some(75));
+        assert_eq!(after([0, 0], 6), Some(0));
+        assert_eq!(waits.measure(&tasks.path().join("missing"), now + INTERVAL), 0);
     }
 
     #[test]
-    fn throttling_counts_by_the_time_that_has_passed() {
-        for (listed, dir, file, limit, periods) in [
-            ("0::/pod/own\n", "pod", "cpu.max", "5000 100000\n", 50),
-            ("3:cpu,cpuacct:/pod/own\n", "cpu/pod", "cpu.cfs_period_us", "500000\n", 10),
-        ] {
-            let root = tempfile::tempdir().unwrap();
-            let dir = root.path().join(dir);
-            fs::create_dir_all(&dir).unwrap();
-            fs::write(dir.join(file), limit).unwrap();
-            let (mut throttling, mut total) = (Throttling::default(), 1000);
-            let mut after = |throttled: u64, intervals: usize| {
-                let interval = |_| {
-                    total += throttled;
-                    let stat = format!("nr_periods {total}\nnr_throttled {total}\n");
-                    fs::write(dir.join("cpu.stat"), stat).unwrap();
-                    throttling.measure(root.path(), listed)
-                };
-                (0..intervals).map(interval).collect::<Vec<_>>().pop()
+    fn an_overload_needs_many_failures_for_a_while_under_one_leader() {
+        let (mut failures, mut count) = (Failures::default(), 0);
+        let mut after = |added: u64, leadership: Option<u64>, intervals: usize| {
+            let interval = |_| {
+                count += added;
+                failures.measure(count, leadership)
             };
-            assert_eq!(after(0, 1), Some(0), "earlier throttling does not count");
-            assert_eq!(after(periods, 1), Some(16));
-            assert_eq!(after(periods, 6), Some(100));
-            assert_eq!(after(1, 6), Some(100 / periods), "an idle process runs in few periods");
-        }
+            (0..intervals).map(interval).collect::<Vec<_>>().pop().flatten()
+        };
+        assert_eq!(after(5, Some(2), 9), None);
+        assert_eq!(after(1000, None, 9), None);
+        assert_eq!(after(1000, Some(3), 3), None, "the first interval had an election");
+        assert_eq!(after(10, Some(3), 1), Some(2010));
+        assert_eq!(after(0, Some(3), 4), None);
     }
 }

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use etch_api::wire::HeaderTemplate;
 use etch_cluster::health::Vitals;
 use etch_config::{Config, tls};
@@ -133,6 +133,8 @@ pub struct Shared {
     /// Detects that the client ports do not answer.
     pub watchdog: Watchdog,
     monitored: Mutex<MonitorResults>,
+    /// When the last survey for a client ended, and its result in JSON. It is locked while such a survey runs.
+    pub last_survey: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
     /// Open connections of clients. During a stop, the transport runs until they are gone.
     pub clients: Arc<Clients>,
     /// Notified if a draining member finds that no other member can take its clients.
@@ -180,6 +182,7 @@ impl Shared {
             vitals: vitals::VitalsInputs::default(),
             watchdog: Watchdog::default(),
             monitored: Mutex::default(),
+            last_survey: tokio::sync::Mutex::default(),
             clients: Clients::new(stop_limits(config)),
             nowhere_to_go: Notify::new(),
             removal_calls: Default::default(),

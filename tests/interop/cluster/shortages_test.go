@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -17,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"etch.test/interop/harness"
@@ -32,14 +34,19 @@ func statusWith(t *testing.T, flags ...string) statusOutput {
 	}
 }
 
-// findings returns all findings except notes, each as "level member: text advice".
-func (status statusOutput) findings() (lines []string, err error) {
+const lacksCPU = "the member has waited for a CPU"
+
+// findings returns all findings except notes, each as "level member: text advice". A busy test machine can cause a
+// lack of CPU time, so that finding is left out unless it is among the wanted parts.
+func (status statusOutput) findings(wanted []string) (lines []string, err error) {
 	var report struct {
 		Findings []struct{ Level, Member, Text, Advice string }
 	}
 	err = json.Unmarshal([]byte(status()), &report)
 	for _, f := range report.Findings {
-		if f.Level != "note" {
+		isByChance := strings.HasPrefix(f.Text, lacksCPU) && !strings.Contains(f.Text, "overloaded") &&
+			!slices.Contains(wanted, "warning "+f.Member+": "+lacksCPU)
+		if f.Level != "note" && !isByChance {
 			lines = append(lines, fmt.Sprintf("%s %s: %s %s", f.Level, f.Member, f.Text, f.Advice))
 		}
 	}
@@ -51,7 +58,7 @@ func (status statusOutput) findings() (lines []string, err error) {
 func (status statusOutput) shows(t *testing.T, parts ...string) {
 	t.Helper()
 	err := harness.RepeatFor(3*harness.Patience, 250*time.Millisecond, func() error {
-		lines, err := status.findings()
+		lines, err := status.findings(parts)
 		lacks := func(part string) bool { return !strings.Contains(lines[0], part) }
 		if err == nil && (len(lines) != min(1, len(parts)) || slices.ContainsFunc(parts, lacks)) {
 			return fmt.Errorf("the findings are %q", lines)
@@ -113,6 +120,76 @@ func TestStatusNamesANearlyFullDisk(t *testing.T) {
 	}
 	harness.Fine(t, os.Remove(filler))
 	status.shows(t)
+}
+
+func TestStatusNamesADiskWithoutInodes(t *testing.T) {
+	t.Parallel()
+	c := harness.NewCluster(t, []string{"etch"})
+	s := c.Members[0]
+	s.Wrapper, _ = harness.SmallDisk(t, s.Dir, 1000)
+	remount := append(s.Wrapper[1:], "mount", "-o", "remount,nr_inodes=50", s.Dir)
+	harness.OK[[]byte](t)(exec.Command(s.Wrapper[0], remount...).Output())
+	c.Start(t)
+	statusWith(t, "--peer-url="+c.Peers[0]).shows(t, "problem m0: the disk of the data directory has", "inodes free")
+	if free := s.MetricSum(t, "etch_disk_free_inodes"); free <= 0 || free >= 50 {
+		t.Errorf("the metric has %v free inodes", free)
+	}
+}
+
+// A survey waits 2 s for the paused member. Each survey has its own figures, such as the members' uptimes.
+func TestConcurrentSurveysShareOneRun(t *testing.T) {
+	t.Parallel()
+	c := harness.RunCluster(t, []string{"etch", "etch"})
+	s := c.SideOf(t, 0)
+	c.Members[1].Pause(t)
+	answers := make(chan string, 100)
+	for range cap(answers) {
+		go func() { answers <- s.Raw("/etchpb.Ledger/Survey", nil) }()
+	}
+	distinct := map[string]bool{}
+	for range cap(answers) {
+		answer := <-answers
+		if strings.HasPrefix(answer, "error") {
+			t.Fatal(answer)
+		}
+		distinct[answer] = true
+	}
+	if len(distinct) > 10 {
+		t.Errorf("there were %d surveys", len(distinct))
+	}
+	if distinct[s.Raw("/etchpb.Ledger/Survey", nil)] {
+		t.Error("a later call has got an old survey")
+	}
+}
+
+func TestRemovedMemberLeavesNoMetricSeries(t *testing.T) {
+	t.Parallel()
+	c := harness.RunCluster(t, []string{"etch", "etch", "etch"})
+	s, id := c.SideOf(t, 0), c.ID(t, 2)
+	alarms := pb.NewMaintenanceClient(s.Conn)
+	series := func() (names []string) {
+		_, values := s.Families(t)
+		for name := range values {
+			if strings.Contains(name, fmt.Sprintf(`"%x"`, id)) {
+				names = append(names, name)
+			}
+		}
+		return names
+	}
+	for _, action := range []pb.AlarmRequest_AlarmAction{pb.AlarmRequest_ACTIVATE, pb.AlarmRequest_DEACTIVATE} {
+		harness.Until(t, "changing the alarm", func() error {
+			_, err := alarms.Alarm(harness.Timeout(), &pb.AlarmRequest{Action: action, MemberID: id, Alarm: pb.AlarmType_NOSPACE})
+			return err
+		})
+		harness.HasParts(t, "the series", fmt.Sprint(series()), "known_peers", "sent_bytes")
+	}
+	c.Remove(t, 2)
+	harness.Until(t, "the series are gone", func() error {
+		if left := series(); len(left) > 0 {
+			return fmt.Errorf("%q", left)
+		}
+		return nil
+	})
 }
 
 // fillQuota writes until the cluster refuses writes.
@@ -209,6 +286,25 @@ func TestAbandonedWritesAreNoSuccess(t *testing.T) {
 	}
 }
 
+// The alert EtchWritesFail also counts the writes whose clients give up within a second.
+func TestWritesThatClientsGiveUpCountAsFailed(t *testing.T) {
+	t.Parallel()
+	c, disks := withDisks(t, "etch")
+	s, client := c.Members[0], c.Client(t)
+	// A mistake of the client does not count.
+	if _, err := client.Put(harness.Timeout(), "key", "value", clientv3.WithLease(7)); err == nil || s.MetricSum(t, "etch_writes_failed_total") != 0 {
+		t.Error("a put with an unknown lease:", err)
+	}
+	disks[0].syncTakes(t, 600*time.Millisecond)
+	harness.Until(t, "a failed write is counted", harness.Holds(func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), 400*time.Millisecond)
+		defer cancel()
+		client.Txn(ctx).Then(clientv3.OpPut("key", "value")).Commit()
+		return s.MetricSum(t, "etch_writes_failed_total") > 0
+	}))
+	disks[0].syncTakes(t, 0)
+}
+
 func TestIncidents(t *testing.T) {
 	harness.SkipUnlessNightly(t, "a finding needs up to a minute to begin, and to end")
 	for name, test := range map[string]func(*testing.T){
@@ -219,6 +315,7 @@ func TestIncidents(t *testing.T) {
 		"syncs/stall":    oneStall,
 		"quota":          quotaIsFull,
 		"cpu":            cpuIsLimited,
+		"overload":       listsTimeOut,
 		"certificate":    certificateEnds,
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -226,7 +323,7 @@ func TestIncidents(t *testing.T) {
 			test(t)
 		})
 	}
-	// These run before the others, because members ignore their probes while the machine is overloaded.
+	// These run before the others, because members ignore their probes while they lack CPU time.
 	t.Run("link/loss", linkLosesPackets)
 	t.Run("link/distance", linksAreLong)
 	t.Run("link/cut", linkIsCut)
@@ -316,20 +413,40 @@ func cpuIsLimited(t *testing.T) {
 		var page map[string]any
 		return c.PeerPage(2, "/etch/status", &page) == nil && !strings.Contains(fmt.Sprint(page), "slowSyncMs:<nil>")
 	}))
-	status.shows(t, "warning m2: a CPU limit has throttled the member", "etchctl top")
+	status.shows(t, "warning m2: "+lacksCPU, "etchctl top")
 	disks[2].syncTakes(t, 0)
 	endLimit()
+	status.shows(t)
+}
+
+// The member has too little CPU time for the lists, so they time out.
+func listsTimeOut(t *testing.T) {
+	c := harness.RunCluster(t, []string{"etch"})
+	status, client := statusWith(t, "--peer-url="+c.Peers[0]), c.Client(t)
+	harness.PutKeys(t, client, "big/", 20_000, 10)
+	endLimit := limitCPU(t, c.Members[0].Cmd.Process.Pid)
+	var stops []func()
+	for range 300 {
+		stops = append(stops, keepCalling(t, time.Millisecond, func() {
+			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+			defer cancel()
+			client.Get(ctx, "big/", clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByModRevision, clientv3.SortDescend), clientv3.WithLimit(1))
+		}))
+	}
+	status.shows(t, "warning m0: the member", "is overloaded", "etchctl top")
+	if failed := c.Members[0].MetricSum(t, "etch_writes_failed_total"); failed != 0 {
+		t.Errorf("%v reads count as failed writes", failed)
+	}
+	endLimit()
+	for _, stop := range stops {
+		stop()
+	}
 	status.shows(t)
 }
 
 // startLinked starts three members on a packet network.
 func startLinked(t *testing.T, roundTrip time.Duration) (*packetNetwork, []*netMachine, statusOutput) {
 	needsPacketNetwork(t)
-	var waiting float64
-	pressure, _ := os.ReadFile("/proc/pressure/cpu")
-	if fmt.Sscanf(string(pressure), "some avg10=%f", &waiting); waiting >= 50 {
-		t.Skipf("NOT CHECKED: processes wait for a CPU for %.0f %% of the time", waiting)
-	}
 	n := newPacketNetwork(t)
 	machines := n.newMachines(3)
 	n.connectAll(roundTrip, 0, machines...)

@@ -112,6 +112,18 @@ func TestTopShowsWhatClientsHold(t *testing.T) {
 	awaitZero(t, s.Endpoint(), flags, "127.0.0.7", "WATCHERS")
 }
 
+func TestTopShowsWhoseRequestsFail(t *testing.T) {
+	t.Parallel()
+	s, busy := harness.Etch(t)
+	harness.PutAll(t, busy, "a=1", "b=2", "c=3")
+	c := clientFrom(t, "127.0.0.7", clientv3.Config{Endpoints: []string{s.Endpoint()}})
+	if _, err := c.Put(harness.Timeout(), "key", "value", clientv3.WithLease(7)); err == nil {
+		t.Fatal("a put with an unknown lease has succeeded")
+	}
+	awaitFirst(t, s.Endpoint(), "--interval=0 --sort=failed", map[string]string{"CLIENT": "127.0.0.7"})
+	harness.NewOperator(t, s.Endpoint()).Once("top --interval=0 --by=address --filter=127.0.0.7 -w json", `"name":"127.0.0.7".*"failed":1\b`)
+}
+
 // TestTopInAnUpgrade: either release of etchctl works with either release of a member, and numbers that a member
 // has not reported do not look complete.
 func TestTopInAnUpgrade(t *testing.T) {

@@ -41,6 +41,9 @@ groups:
       - {record: etcd_server_request_duration_seconds_bucket, expr: member * time() * 1000, labels: {type: Put, success: "true", le: "1.024"}}
       - {record: etch_disk_free_bytes, expr: member * 1e9, labels: {directory: data}}
       - {record: etch_disk_size_bytes, expr: member * 8e9, labels: {directory: data}}
+      - {record: etch_disk_free_inodes, expr: member * 1e6, labels: {directory: data}}
+      - {record: etch_writes_failed_total, expr: member}
+      - {record: etch_overload_failures_total, expr: member}
       - {record: etch_cpu_throttled_percent, expr: member}
       - {record: etch_limits_refused_total, expr: member, labels: {limit: shop}}
       - {record: etch_tls_certificate_expiry_timestamp_seconds, expr: member * 365 * 86400}

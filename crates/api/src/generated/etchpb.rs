@@ -208,6 +208,9 @@ pub struct TopResponse {
     /// Whether the loads have `time_us`, `connections` and `watchers`. If not, these numbers are unknown, and not 0.
     #[prost(bool, tag = "7")]
     pub has_costs: bool,
+    /// Whether the loads have `failed`. If not, that number is unknown, and not 0.
+    #[prost(bool, tag = "8")]
+    pub has_failures: bool,
 }
 impl ::prost::Name for TopResponse {
     const NAME: &'static str = "TopResponse";
@@ -274,6 +277,9 @@ pub struct Load {
     /// The watchers that exist now. Always 0 for a prefix.
     #[prost(uint64, tag = "11")]
     pub watchers: u64,
+    /// The requests that have ended with an error, or whose client has not waited for the response.
+    #[prost(uint64, tag = "12")]
+    pub failed: u64,
 }
 impl ::prost::Name for Load {
     const NAME: &'static str = "Load";

@@ -168,28 +168,34 @@ pub struct Vitals {
 pub struct Resources {
     /// The file system of the data, followed by that of the WAL if it is another one.
     pub volumes: Vec<Volume>,
-    /// The share of the last 30 s in which a CPU limit has throttled the process.
-    pub throttled_percent: u64,
+    /// The share of the last 30 s in which a thread of the process has waited for a CPU. Under this name, 0.8.0
+    /// reports the share in which a CPU limit has throttled the process.
+    #[serde(rename = "throttledPercent")]
+    pub cpu_wait_percent: u64,
+    /// The number of requests that were refused or have timed out in the last 30 s, if such failures keep coming.
+    pub overload_failures: Option<u64>,
     /// The typical duration of the slow WAL syncs, if syncs keep being slow.
     pub slow_sync_ms: Option<u64>,
     /// The ID of each member to which round trips keep being slow, and their typical duration in
     /// milliseconds.
     pub slow_links: Vec<(u64, u64)>,
-    /// Whether a CPU limit or an overloaded machine has delayed the process while those round trips
+    /// Whether the process has been short of CPU time while those round trips
     /// were measured. Round trips from and to the process then say nothing about the network.
     pub has_lacked_cpu: bool,
 }
 
 /// A file system on which a process stores data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct Volume {
     /// `data` or `wal`.
     pub directory: String,
-    /// The bytes that a process without privileges can still write.
+    /// The bytes that the process can still write.
     pub free: u64,
     /// The size in bytes.
     pub size: u64,
+    /// The number of files that can still be created, if the file system has such a limit.
+    pub free_inodes: Option<u64>,
 }
 
 /// A certificate in use.

@@ -3,7 +3,7 @@
 //! The cluster does not depend on replicas, so a replica never makes it unhealthy. Replicas without
 //! a source are not judged, because a member may not know of them.
 
-use super::shortages::{MAKE_ROOM, RAISE_LIMIT};
+use super::shortages::MAKE_ROOM;
 use super::{Judgment, Level, Replica, View};
 use crate::Survey;
 
@@ -51,9 +51,8 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
             out.add(Level::Warning, text);
         } else if revision == 0 {
             out.add(Level::Note, format!("The replica {name} copies the database."));
-        } else if resources.is_throttled() {
-            out.add(Level::Warning, format!("A CPU limit throttles the replica {name}."))
-                .advise(RAISE_LIMIT);
+        } else if let Some((text, advice)) = resources.describe_load(false) {
+            out.add(Level::Warning, format!("The replica {name} {text}.")).advise(advice);
         } else if lag_ms > LAG_MAX_MS {
             out.add(Level::Warning, format!("The replica {name} is {} s behind.", lag_ms / 1000))
                 .advise("Check its process, its disk, and the link to its source.");

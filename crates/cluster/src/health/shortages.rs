@@ -1,7 +1,7 @@
 //! Names the resource that a member is short of: disk space, CPU time, fast syncs or a good link.
 //!
-//! One cause gives one finding. A throttled process measures slow syncs and slow round trips too, so
-//! neither is reported for that process.
+//! One cause gives one finding. A process that lacks CPU time measures slow syncs and slow round trips
+//! too, so neither is reported for that process. Requests that time out beside a slow disk are no overload.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,42 +11,67 @@ use crate::{MemberStatus, enumerate, majority};
 /// A disk is nearly full if it has no room for two more segments of the WAL. A member stops when it
 /// cannot create the next segment.
 const FREE_MIN: u64 = 2 * 64_000_000;
-/// The throttled share of the time from which a CPU limit is reported.
-const THROTTLED_PERCENT: u64 = 25;
+/// A disk is also nearly full if fewer files than this can be created.
+const FREE_INODES_MIN: u64 = 100;
+/// A process lacks CPU time if one of its threads waits for a CPU for this share of the time.
+const CPU_WAIT_PERCENT: u64 = 25;
 /// Syncs that take longer than this make writes time out, because a write may wait for two syncs,
 /// and clients usually wait 5 s.
 const SYNC_MAX_MS: u64 = 2000;
 
 pub(super) const MAKE_ROOM: &str = "Enlarge the disk, or delete other files from it. The process stops when \
     the disk is full.";
-pub(super) const RAISE_LIMIT: &str = "Raise the CPU limit, or find the clients that cause the load with \
-    `etchctl top`. Throttling also makes the disk and the network look slow.";
+const MORE_CPU: &str = "Raise the CPU limit or the CPU request, or move other programs off the machine. \
+    `etchctl top` shows the clients that cause the load. A lack of CPU time also makes the disk and the \
+    network look slow.";
+const LESS_LOAD: &str = "Run `etchctl top --sort=time` to see who causes the load, and `--sort=failed` to \
+    see whose requests fail. Limit those clients, or add CPU time.";
 const FASTER_DISK: &str = "Use a faster disk, or a disk that no other program uses.";
 
 impl Resources {
     /// Returns a file system that is nearly full.
     pub(super) fn nearly_full(&self) -> Option<&Volume> {
-        self.volumes.iter().find(|volume| volume.free < FREE_MIN)
+        self.volumes.iter().find(|volume| volume.free < FREE_MIN || volume.lacks_inodes())
     }
 
-    /// Whether a CPU limit stops the process for so much of the time that it is reported.
-    pub fn is_throttled(&self) -> bool {
-        self.throttled_percent >= THROTTLED_PERCENT
+    /// Whether the process waits for a CPU for so much of the time that it is reported.
+    pub fn lacks_cpu(&self) -> bool {
+        self.cpu_wait_percent >= CPU_WAIT_PERCENT
     }
 
     /// Whether the CPU, the disk or the network slows the process down.
     pub(super) fn is_slow(&self) -> bool {
-        self.is_throttled() || self.slow_sync_ms.is_some() || !self.slow_links.is_empty()
+        self.lacks_cpu() || self.slow_sync_ms.is_some() || !self.slow_links.is_empty()
+    }
+
+    /// Describes an overload, or else a lack of CPU time. Returns a text that follows the name of the process, and the
+    /// advice. If `has_other_cause`, failed requests are not reported.
+    pub(super) fn describe_load(&self, has_other_cause: bool) -> Option<(String, &'static str)> {
+        let percent = self.cpu_wait_percent;
+        let waited = self
+            .lacks_cpu()
+            .then(|| format!("has waited for a CPU for {percent} % of the last 30 s"));
+        let Some(failed) = self.overload_failures.filter(|_| !has_other_cause) else {
+            return Some((waited?, MORE_CPU));
+        };
+        let and = waited.map_or_else(String::new, |waited| format!("{waited}, and "));
+        let text =
+            format!("{and}is overloaded: {failed} requests were refused or timed out in 30 s");
+        Some((text, LESS_LOAD))
     }
 }
 
 impl Volume {
+    fn lacks_inodes(&self) -> bool {
+        self.free_inodes.is_some_and(|free| free < FREE_INODES_MIN)
+    }
+
     pub(super) fn describe(&self) -> String {
-        format!(
-            "the disk of the {} directory has {} MB free",
-            self.directory,
-            self.free / 1_000_000
-        )
+        let free = match self.free_inodes.filter(|_| self.lacks_inodes()) {
+            Some(inodes) => format!("{inodes} inodes"),
+            None => format!("{} MB", self.free / 1_000_000),
+        };
+        format!("the disk of the {} directory has {free} free", self.directory)
     }
 }
 
@@ -63,14 +88,14 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
         Some(Measured { url, name: view.name(url), member, vitals: view.vitals(url)? })
     };
     let all: Vec<Measured<'_>> = view.members().filter_map(measured).collect();
+    let has_slow_disk = all.iter().any(|Measured { vitals, .. }| {
+        vitals.disk_hangs
+            || vitals.resources.slow_sync_ms.is_some() && !vitals.resources.lacks_cpu()
+    });
     for one in &all {
         disk_space(view, one, out);
-        let resources = &one.vitals.resources;
-        if resources.is_throttled() {
-            let percent = resources.throttled_percent;
-            let text =
-                format!("a CPU limit has throttled the member for {percent} % of the last 30 s");
-            out.add(Level::Warning, text).about(&one.name).advise(RAISE_LIMIT);
+        if let Some((text, advice)) = one.vitals.resources.describe_load(has_slow_disk) {
+            out.add(Level::Warning, format!("the member {text}")).about(&one.name).advise(advice);
         }
     }
     syncs(view, &all, out);
@@ -112,15 +137,15 @@ fn syncs(view: &View<'_>, all: &[Measured<'_>], out: &mut Judgment) {
             seconds(shortest),
             enumerate(&names)
         );
-        let is_cpu = late.iter().all(|one| one.vitals.resources.is_throttled());
-        out.problem(text).emergency_if(true).advise(if is_cpu { RAISE_LIMIT } else { FASTER_DISK });
+        let is_cpu = late.iter().all(|one| one.vitals.resources.lacks_cpu());
+        out.problem(text).emergency_if(true).advise(if is_cpu { MORE_CPU } else { FASTER_DISK });
     }
     for one in all.iter().filter(|one| !(blocks_writes && is_late(one))) {
         if one.vitals.disk_hangs {
             let finding =
                 out.problem("a write to the disk has taken longer than the request timeout");
             finding.about(&one.name).advise("Check the disk of the member.");
-        } else if let Some(ms) = sync_ms(one).filter(|_| !one.vitals.resources.is_throttled()) {
+        } else if let Some(ms) = sync_ms(one).filter(|_| !one.vitals.resources.lacks_cpu()) {
             let text = format!("the member's disk is slow: syncs take about {}", seconds(ms));
             out.add(Level::Warning, text).about(&one.name).advise(FASTER_DISK);
         }
@@ -145,7 +170,7 @@ fn links(view: &View<'_>, all: &[Measured<'_>], out: &mut Judgment) {
             let lacking: Vec<_> = ends.into_iter().filter_map(lacking_cpu).collect();
             if lacking.is_empty() {
                 slow.insert(ends, ms);
-            } else if !lacking.iter().any(|one| one.vitals.resources.is_throttled()) {
+            } else if !lacking.iter().any(|one| one.vitals.resources.lacks_cpu()) {
                 unchecked.extend(lacking.iter().map(|one| one.name.as_str()));
             }
         }

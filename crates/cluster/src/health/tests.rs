@@ -430,24 +430,50 @@ fn slow_syncs_are_a_problem_only_if_they_leave_no_majority() {
 }
 
 #[test]
-fn throttling_explains_slow_syncs_and_links() {
-    let throttled = |throttled_percent| Resources {
-        throttled_percent,
+fn a_lack_of_cpu_time_explains_slow_syncs_and_links() {
+    let waiting = |cpu_wait_percent| Resources {
+        cpu_wait_percent,
         slow_sync_ms: Some(800),
         slow_links: vec![(1, 300)],
-        has_lacked_cpu: throttled_percent > 10,
+        has_lacked_cpu: cpu_wait_percent > 10,
         ..Resources::default()
     };
-    expect_one(
-        true,
-        "c: a CPU limit has throttled the member for 60 %",
-        short_of("c", &throttled(60)),
-    );
-    assert_eq!(short_of("c", &throttled(10)).1.len(), 2);
+    expect_one(true, "c: the member has waited for a CPU for 60 %", short_of("c", &waiting(60)));
+    assert_eq!(short_of("c", &waiting(10)).1.len(), 2);
 }
 
 #[test]
-fn slow_round_trips_are_not_blamed_on_the_link_just_after_throttling() {
+fn an_overload_is_one_finding_unless_a_slow_disk_explains_the_failures() {
+    let overloaded = |cpu_wait_percent, slow_sync_ms| {
+        let overload_failures = Some(300);
+        let all = Resources { cpu_wait_percent, overload_failures, slow_sync_ms, ..<_>::default() };
+        short_of("c", &all)
+    };
+    expect_one(true, "c: the member is overloaded: 300 requests", overloaded(0, None));
+    expect_one(true, "90 % of the last 30 s, and is overloaded", overloaded(90, Some(800)));
+    expect_one(true, "the member's disk is slow", overloaded(0, Some(800)));
+}
+
+#[test]
+fn the_resources_of_0_8_0_have_the_same_names() {
+    let old = r#"{"volumes":[{"directory":"data","free":900000000,"size":1000000000}],"throttledPercent":60}"#;
+    let resources: Resources = serde_json::from_str(old).unwrap();
+    expect_one(true, "a CPU for 60 %", short_of("c", &resources));
+    assert!(serde_json::to_string(&resources).unwrap().contains(r#""throttledPercent":60"#));
+}
+
+#[test]
+fn a_disk_without_inodes_is_nearly_full() {
+    let with = |free_inodes| {
+        let volume = Volume { directory: "wal".into(), free: 1 << 40, size: 1 << 41, free_inodes };
+        short_of("c", &Resources { volumes: vec![volume], ..Resources::default() })
+    };
+    expect_one(false, "wal directory has 3 inodes free, so it is nearly full", with(Some(3)));
+    assert_eq!([with(Some(100)), with(None)], [(true, Vec::new()), (true, Vec::new())]);
+}
+
+#[test]
+fn slow_round_trips_are_not_blamed_on_the_link_just_after_a_lack_of_cpu_time() {
     let survey = with_all(|status| {
         vitals(status).resources = match status.name.as_str() {
             "c" => Resources { has_lacked_cpu: true, ..Resources::default() },
@@ -475,7 +501,8 @@ fn a_slow_link_is_reported_once_for_the_member_that_has_most() {
 fn a_nearly_full_disk_is_one_problem() {
     let survey = |free| {
         with_c(|c| {
-            let volume = Volume { directory: "data".into(), free, size: 1 << 40 };
+            let volume =
+                Volume { directory: "data".into(), free, size: 1 << 40, free_inodes: None };
             (member(c).db_size, vitals(c).resources.volumes) = (500_000_000, vec![volume]);
             let obstacles = Vec::from_iter((free < 100_000_000).then(|| "no room".into()));
             checks(c).repair = Some(RepairTest { age_ms: 0, obstacles });

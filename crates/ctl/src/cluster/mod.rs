@@ -89,7 +89,7 @@ const INIT_EXAMPLE: &str = "  etchctl cluster init --peer-url http://10.0.0.11:2
   etchctl cluster init --peer-url http://10.0.0.11:2380 --snapshot backup.db
   etchctl cluster init --peer-url http://10.0.0.11:2380 --from-archive";
 
-const STATUS: &str = "Shows the status of every member, and names what is wrong: also a slow or nearly full disk, a CPU limit or a bad link.
+const STATUS: &str = "Shows the status of every member, and names what is wrong: also a slow or nearly full disk, a lack of CPU time, an overload or a bad link.
 
 The command asks a member at --endpoints, which needs root's permissions if authentication is on. If that fails, or with
 --peer-url, it asks the peer ports directly. They need no quorum and no login, but with TLS a member's certificate.

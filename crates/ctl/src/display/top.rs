@@ -49,6 +49,8 @@ pub enum Column {
     Leases,
     /// Watchers that were started.
     Watches,
+    /// Requests that have failed.
+    Failed,
     /// Events that were sent.
     Events,
     /// Bytes of requests.
@@ -71,6 +73,7 @@ impl Column {
         "writes",
         "leases",
         "watches",
+        "failed",
         "events",
         "received",
         "sent",
@@ -80,12 +83,13 @@ impl Column {
     ];
 
     /// The columns in the order of [`Self::NAMES`].
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Requests,
         Self::Reads,
         Self::Writes,
         Self::Leases,
         Self::Watches,
+        Self::Failed,
         Self::Events,
         Self::Received,
         Self::Sent,
@@ -111,6 +115,7 @@ impl Column {
             Self::Writes => load.writes,
             Self::Leases => load.leases,
             Self::Watches => load.watches,
+            Self::Failed => load.failed,
             Self::Events => load.events,
             Self::Received => load.received_bytes,
             Self::Sent => load.sent_bytes,
@@ -131,7 +136,11 @@ impl Column {
             Self::Connections | Self::Watchers => count.to_string(),
             _ => rounded(per_second),
         };
-        let is_complete = answer.has_costs || !(self == Self::Time || self.is_held());
+        let is_complete = match self {
+            Self::Time | Self::Connections | Self::Watchers => answer.has_costs,
+            Self::Failed => answer.has_failures,
+            _ => true,
+        };
         match count {
             _ if is_complete => text,
             0 => "?".to_owned(),
@@ -161,9 +170,9 @@ pub struct View {
 /// The heading of the prefixes' names.
 const PREFIX: &str = "PREFIX";
 /// The width from which a terminal has room for all columns, and for the names.
-const WIDE: usize = 110;
-/// Explains the cells of a response without `has_costs`.
-const INCOMPLETE: &str = "? and +: a member is too old to report time, connections and watchers";
+const WIDE: usize = 118;
+/// Explains the cells of a response without `has_failures`. Such a response may lack `has_costs` too.
+const INCOMPLETE: &str = "? and +: a member is too old to report these numbers";
 
 impl View {
     /// Returns the tables that `by` selects, with their rows filtered, sorted and limited.
@@ -207,7 +216,7 @@ impl View {
         let mut lists = self.shown(answer);
         // Each table takes 3 lines besides its rows: a blank line, the headings and the total. The
         // title takes 1 more, and so does its note.
-        let title = if answer.has_costs { 1 } else { 2 };
+        let title = if answer.has_failures { 1 } else { 2 };
         let taken =
             |rows: usize| title + lists.iter().map(|(_, l)| 3 + l.len().min(rows)).sum::<usize>();
         let longest = lists.iter().map(|(_, list)| list.len()).max().unwrap_or(0);
@@ -227,7 +236,7 @@ impl View {
         let members = visible(self.members.join(", ").as_bytes());
         let on = if members.is_empty() { "" } else { " on " };
         let _ = writeln!(out, "Requests per second over {seconds:.1} s{on}{members}");
-        if !answer.has_costs {
+        if !answer.has_failures {
             let _ = writeln!(out, "{INCOMPLETE}");
         }
         for (heading, mut list) in lists {
@@ -256,7 +265,9 @@ impl View {
             Column::Connections | Column::Watchers => heading != PREFIX,
             Column::Reads | Column::Writes => heading == PREFIX || width >= WIDE,
             Column::Leases | Column::Received => width >= WIDE,
-            Column::Requests | Column::Events | Column::Sent | Column::Time => true,
+            Column::Requests | Column::Failed | Column::Events | Column::Sent | Column::Time => {
+                true
+            }
         };
         let shown = || Column::ALL.iter().zip(Column::NAMES).filter(|(column, _)| is_shown(column));
         let row = |one: &NamedLoad| {
@@ -281,7 +292,7 @@ fn name(one: &NamedLoad) -> String {
 impl Display {
     /// Prints the requests of one interval.
     pub fn top(&self, answer: &TopResponse, view: &View) -> Result<(), Failure> {
-        if !answer.has_costs && self.format != Format::Simple {
+        if !answer.has_failures && self.format != Format::Simple {
             eprintln!("{INCOMPLETE}");
         }
         if self.format == Format::Table {
@@ -294,7 +305,7 @@ impl Display {
         }
         let mut chosen = TopResponse { counted_ms: answer.counted_ms, ..TopResponse::default() };
         (chosen.header, chosen.total) = (answer.header, answer.total);
-        chosen.has_costs = answer.has_costs;
+        (chosen.has_costs, chosen.has_failures) = (answer.has_costs, answer.has_failures);
         for (heading, list) in view.lists(answer) {
             *match heading {
                 PREFIX => &mut chosen.prefixes,
@@ -337,6 +348,9 @@ impl Display {
                     let _ = writeln!(out, "\"Connections\" : {}", load.connections);
                     let _ = writeln!(out, "\"Watchers\" : {}", load.watchers);
                 }
+                if answer.has_failures {
+                    let _ = writeln!(out, "\"Failed\" : {}", load.failed);
+                }
                 out.push(b'\n');
             }
         }
@@ -357,6 +371,7 @@ mod tests {
         let answer = TopResponse {
             counted_ms: 2000,
             has_costs: true,
+            has_failures: true,
             total: Some(Load { reads: 31, sent_bytes: 4300, ..Load::default() }),
             prefixes: vec![one("/a/", 1, 4000), one("/b/", 30, 300), one("/c/", 29, 0)],
             ..TopResponse::default()
@@ -377,7 +392,10 @@ mod tests {
         assert!(text.starts_with("Requests per second over 2.0 s on m1, m2\n"), "{text}");
         let row = text.lines().find(|line| line.ends_with("/a/")).expect("it is there");
         let cells: Vec<&str> = row.split_whitespace().collect();
-        assert_eq!(cells, ["0.5", "0.5", "0", "0", "0", "0", "B", "2.0", "kB", "0", "ms", "/a/"]);
+        assert_eq!(
+            cells,
+            ["0.5", "0.5", "0", "0", "0", "0", "0", "B", "2.0", "kB", "0", "ms", "/a/"]
+        );
         let long = [NamedLoad { name: "L".repeat(5000), ..NamedLoad::default() }];
         let long = view("sent", "").cells(&answer, "USER", &long, 0).1[0].pop().expect("a name");
         assert!(long.starts_with("LL") && long.len() < 200, "{long}");
@@ -391,6 +409,7 @@ mod tests {
         let client = NamedLoad { name: "10.0.0.1".into(), load: Some(load), ..<_>::default() };
         let addresses = vec![client];
         let answer = TopResponse { counted_ms: 2000, has_costs, addresses, ..<_>::default() };
+        let answer = TopResponse { has_failures: has_costs, ..answer };
         let sort = Column::named(sort).expect("a column");
         (answer, View { by: By::All, sort, members: Vec::new(), filter: String::new(), limit: 10 })
     }
@@ -415,10 +434,15 @@ mod tests {
             let load = Load { time_us: 1_600_000, watchers: 2000, ..Load::default() };
             let (answer, view) = of_client(load, has_costs, "watchers");
             assert_eq!(view.text(&answer).contains(INCOMPLETE), !has_costs);
-            view.cells(&answer, "CLIENT", &answer.addresses, WIDE).1[0][7..].join(", ")
+            view.cells(&answer, "CLIENT", &answer.addresses, WIDE).1[0][8..].join(", ")
         };
         assert_eq!(row(true), "800 ms, 0, 2000, 10.0.0.1");
         assert_eq!(row(false), "800 ms+, ?, 2000+, 10.0.0.1");
+        let failed = |has_failures| {
+            let answer = TopResponse { has_costs: true, has_failures, ..<_>::default() };
+            Column::Failed.cell(&Load::default(), &answer)
+        };
+        assert_eq!([failed(true), failed(false)], ["0", "?"]);
     }
 
     #[test]

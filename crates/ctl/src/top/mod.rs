@@ -20,7 +20,8 @@ use crate::endpoint;
 use crate::{bad_args, bad_feature, exit, groups};
 
 const LONG: &str = "Shows requests per second by key prefix, user and client. TIME is the time spent on these requests
-in each second. CONNECTIONS and WATCHERS are what a user or client holds now.
+in each second. FAILED counts the requests that ended with an error or a timeout.
+CONNECTIONS and WATCHERS are what a user or client holds now.
 In a terminal the tables are redrawn after each interval, until q is pressed. Otherwise, or with --once or an output
 format other than simple, the requests of one interval are printed; json has their number, not their rate.
 
@@ -38,7 +39,7 @@ pub fn command() -> Command {
             endpoint::cluster_flag(),
             Flag::text("by", "all", "Lists that are shown; prefix, user, address, or all")
                 .values(By::NAMES),
-            Flag::text("sort", "requests", "Order; requests, reads, writes, leases, watches, events, received, sent, time, connections, or watchers")
+            Flag::text("sort", "requests", "Order; requests, reads, writes, leases, watches, failed, events, received, sent, time, connections, or watchers")
                 .values(Column::NAMES),
             Flag::text("filter", "", "Show only prefixes, users and addresses that contain this"),
             Flag::uint32("limit", 10, "Maximum number of lines of each kind"),

@@ -6,7 +6,7 @@ use std::mem::take;
 use etch_client::etchpb::{Load, NamedLoad, TopResponse};
 
 /// Returns all numbers of a [`Load`], in a fixed order.
-fn numbers(load: &mut Load) -> [&mut u64; 11] {
+fn numbers(load: &mut Load) -> [&mut u64; 12] {
     let Load {
         reads,
         writes,
@@ -19,6 +19,7 @@ fn numbers(load: &mut Load) -> [&mut u64; 11] {
         time_us,
         connections,
         watchers,
+        failed,
     } = load;
     [
         reads,
@@ -32,6 +33,7 @@ fn numbers(load: &mut Load) -> [&mut u64; 11] {
         time_us,
         connections,
         watchers,
+        failed,
     ]
 }
 
@@ -110,6 +112,7 @@ fn between(before: &TopResponse, after: &TopResponse) -> TopResponse {
         users: named(&before.users, &after.users),
         addresses: named(&before.addresses, &after.addresses),
         has_costs: after.has_costs,
+        has_failures: after.has_failures,
     }
 }
 
@@ -122,11 +125,12 @@ pub fn sum<'a>(answers: impl ExactSizeIterator<Item = &'a TopResponse>) -> Optio
     if answers.len() == 0 {
         return None;
     }
-    let mut sum = TopResponse { has_costs: true, ..TopResponse::default() };
+    let mut sum = TopResponse { has_costs: true, has_failures: true, ..TopResponse::default() };
     let mut kinds = [BTreeMap::new(), BTreeMap::new(), BTreeMap::new()];
     for answer in answers {
         sum.header = sum.header.or(answer.header);
         sum.has_costs &= answer.has_costs;
+        sum.has_failures &= answer.has_failures;
         sum.counted_ms = sum.counted_ms.max(answer.counted_ms);
         let total = sum.total.unwrap_or_default();
         sum.total = Some(combine(total, answer.total.unwrap_or_default(), u64::saturating_add));

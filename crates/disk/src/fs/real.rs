@@ -113,13 +113,6 @@ impl Disk for RealDisk {
     }
 }
 
-/// Bytes that may still be written to the file system of this path, by users other than root.
-/// A file system that reports no size, as ramfs does, has no limit.
-pub fn free_space(path: &Path) -> io::Result<u64> {
-    let found = rustix::fs::statvfs(path)?;
-    Ok(if found.f_blocks == 0 { u64::MAX } else { found.f_bavail.saturating_mul(found.f_frsize) })
-}
-
 /// Atomically swaps two files or directories. Fails with `Unsupported`, and changes nothing, if the
 /// file system cannot do that.
 pub fn exchange(one: &Path, other: &Path) -> io::Result<()> {
@@ -379,11 +372,6 @@ mod tests {
         std::fs::write(&other, "b").unwrap();
         exchange(&one, &other).unwrap();
         assert!(other.join("a").is_dir() && std::fs::read(&one).unwrap() == b"b");
-        assert!(free_space(&one).unwrap() > 0);
-        // Like ramfs, procfs reports no size.
-        if cfg!(target_os = "linux") {
-            assert_eq!(free_space(Path::new("/proc")).unwrap(), u64::MAX);
-        }
     }
 
     #[test]

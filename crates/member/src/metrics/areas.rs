@@ -80,9 +80,12 @@ area! {
         memory_limit: Gauge = gauge(), "etch_memory_limit_bytes", "The memory near which reads that need much memory are refused; 0 is none.";
         memory_used: Gauge = gauge(), "etch_memory_used_bytes", "Memory in use that counts towards the limit.";
         memory_refused: Counter = counter(), "etch_memory_refused_total", "Requests refused because the memory limit was near.";
-        cpu_throttled: Gauge = gauge(), "etch_cpu_throttled_percent", "The share of the last 30 s in which a CPU limit has throttled the process.";
+        cpu_wait: Gauge = gauge(), "etch_cpu_throttled_percent", "The share of the last 30 s in which a thread has waited for a CPU, because of a CPU limit or a busy machine.";
+        overload_failures: Counter = counter(), "etch_overload_failures_total", "Requests that were refused with too many requests, or have timed out after 1 s or more.";
+        writes_failed: Counter = counter(), "etch_writes_failed_total", "Puts, deletes and writing transactions that were refused with too many requests, or have timed out after 100 ms or more.";
         disk_free: Gauges<1> = Gauges::new(["directory"]), "etch_disk_free_bytes", "Free space on the file system of the directory data, and of the directory wal if that is another file system.";
         disk_size: Gauges<1> = Gauges::new(["directory"]), "etch_disk_size_bytes", "The size of the file systems in etch_disk_free_bytes.";
+        disk_free_inodes: Gauges<1> = Gauges::new(["directory"]), "etch_disk_free_inodes", "The free inodes of the file systems in etch_disk_free_bytes, if they have a limit on inodes.";
         cold_reads: Counter = counter(), "etch_cold_reads_total", "Reads, and pieces of large responses, that have waited for the disk because their values were not in the page cache.";
         healthcheck: Gauges<2> = Gauges::new(["name", "type"]), "etcd_server_healthcheck", "1 if the last run of the health check succeeded.";
         healthchecks: Counters<3> = Counters::new(["name", "status", "type"]), "etcd_server_healthchecks_total", "Health checks, by result.";

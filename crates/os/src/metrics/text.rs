@@ -220,10 +220,10 @@ impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
         }
     }
 
-    /// Returns `true` if a series with these label values exists.
-    pub fn has(&self, values: [&str; N]) -> bool {
-        let series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
-        series.contains_key(&values.map(str::to_owned))
+    /// Removes the series for whose label values and value `keep` returns false.
+    pub fn retain(&self, keep: impl Fn(&[String; N], i64) -> bool) {
+        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        series.retain(|labels, value| keep(labels, *value));
     }
 
     fn update(&self, values: [&str; N], change: impl FnOnce(&mut i64)) {

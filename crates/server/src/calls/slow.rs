@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use etch_api::Method;
+use etch_api::lists::{self, fields};
 use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest,
 };
@@ -14,7 +15,6 @@ use etch_rpc::{Asked, Status};
 use etch_state::Reply;
 use prost::Message;
 
-use super::lists::{self, fields};
 use super::{NetThreadState, text};
 use crate::shared::Shared;
 use crate::slow_requests::SlowRequest;

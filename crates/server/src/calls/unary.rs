@@ -21,7 +21,7 @@ use etch_state::auth::AuthInfo;
 use prost::Message as _;
 
 use super::lazy::LazyAnswer;
-use super::{NetThreadState, claim, reads, slow};
+use super::{NetThreadState, claim, failures, reads, slow};
 use crate::memory::Reservation;
 use crate::traces::CallTrace;
 use crate::usage::budgets::{Permit, PermitKind};
@@ -54,6 +54,8 @@ pub struct Call {
     pub reservation: Option<Rc<Reservation>>,
     /// The spans of the call, if it is traced.
     pub trace: Option<Box<CallTrace>>,
+    /// Whether the client's timeout is so short that a failure says nothing about the member.
+    pub has_short_timeout: bool,
     /// Whether the client is behind a proxy, and may hang up without this member noticing.
     pub may_hang_up: bool,
     /// Sends the response. It also keeps the original request.
@@ -233,13 +235,13 @@ impl NetThreadState {
             }
             Err(status) => {
                 let status = self.settle(status);
-                let took_ms = self.count(&mut call, status.code, now);
+                let took_ms = self.count(&mut call, &status, now);
                 self.log_if_slow(&call, took_ms, || slow::ResponseSummary::None);
                 self.usage(&mut call, Err(&status), None, now);
                 return call.reply.err(status);
             }
         };
-        let took_ms = counted.unwrap_or_else(|| self.count(&mut call, Code::Ok, now));
+        let took_ms = counted.unwrap_or_else(|| self.count(&mut call, &Status::OK, now));
         self.log_if_slow(&call, took_ms, || match matches {
             Some(matches) => slow::ResponseSummary::Range(matches, payload.message_len()),
             None => slow::ResponseSummary::Message(&body, payload.message_len()),
@@ -261,7 +263,7 @@ impl NetThreadState {
         let late = || Status::new(Code::DeadlineExceeded, "context deadline exceeded");
         let now = Instant::now();
         let status = call.reply.lost().unwrap_or_else(late);
-        self.count(&mut call, status.code, now);
+        self.count(&mut call, &status, now);
         self.usage(&mut call, Err(&status), None, now);
         call.reply.err(status);
     }
@@ -296,7 +298,7 @@ impl NetThreadState {
         now: Instant,
     ) {
         // Report the result that the client sees: it may have disconnected, or its deadline may have passed.
-        let is_kept = call.usage.is_some() && self.shared.usage.records_all();
+        let is_kept = call.usage.is_some() || answer.is_ok_and(|len| is_large(len, matches));
         let lost = if is_kept || call.trace.is_some() { call.reply.lost() } else { None };
         let answer = lost.as_ref().map_or(answer, Err);
         if let Some(trace) = call.trace.take() {
@@ -342,9 +344,10 @@ impl NetThreadState {
         // The wait for a rate limit costs the member nothing.
         let delayed = call.usage.as_ref().map_or(Duration::ZERO, |usage| usage.delayed);
         let counted = EndedRequest { took: ended.took.saturating_sub(delayed), ..ended };
-        tracker
-            .traffic
-            .count(&counted, if is_large(sent, matches) { 1 } else { call.sample_weight });
+        tracker.traffic.count(
+            &counted,
+            if answer.is_ok() && is_large(sent, matches) { 1 } else { call.sample_weight },
+        );
         tracker.report(&self.budgets, &ended);
     }
 
@@ -386,7 +389,8 @@ impl NetThreadState {
 
     /// Counts an ended call in the metrics, and returns its duration in milliseconds. As in etcd, a request whose
     /// client has given up counts as failed, even if it was executed afterwards.
-    fn count(&self, call: &mut Call, code: Code, now: Instant) -> u64 {
+    fn count(&self, call: &mut Call, status: &Status, now: Instant) -> u64 {
+        let code = status.code;
         let metrics = &self.member.metrics;
         let clock = &self.member.clock;
         let took_ms = clock.ms_at(now).saturating_sub(call.began_ms);
@@ -394,7 +398,11 @@ impl NetThreadState {
         let may_fail = matches!(call.counts_as, Some((op, _)) if op != Op::Compaction);
         let may_be_lost = may_fail && code == Code::Ok && took_ms >= CANCEL_CHECK_AFTER_MS;
         let lost = if may_be_lost { call.reply.lost() } else { None };
-        metrics.handled(call.method, lost.as_ref().map_or(code, |status| status.code), took_ms);
+        let seen = lost.as_ref().unwrap_or(status);
+        metrics.handled(call.method, seen.code, took_ms);
+        if seen.code != Code::Ok {
+            failures::count(metrics, call, seen, Duration::from_millis(took_ms));
+        }
         if let Some((op, success)) = call.counts_as {
             let is_abandoned = matches!(code, Code::Canceled | Code::DeadlineExceeded);
             let success = success && !is_abandoned && lost.is_none();
@@ -411,7 +419,7 @@ impl NetThreadState {
     fn count_when_sent(&self, call: &mut Call, answer: &LazyAnswer, now: Instant) -> u64 {
         if let Some(lost) = call.reply.lost() {
             call.counts_as = Some((Op::Range, false));
-            return self.count(call, lost.code, now);
+            return self.count(call, &lost, now);
         }
         let member = Arc::clone(&self.member);
         let method = call.method;

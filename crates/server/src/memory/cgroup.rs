@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The conventional mount point of cgroups.
-pub const ROOT: &str = "/sys/fs/cgroup";
+const ROOT: &str = "/sys/fs/cgroup";
 /// Version 1 reports "no limit" as a value of at least this.
 const NO_LIMIT: u64 = 1 << 62;
 
@@ -47,7 +47,7 @@ impl Cgroup {
     }
 
     pub(super) fn find(root: &Path, listed: &str) -> Option<Self> {
-        let levels = directories(root, listed, "memory").into_iter().filter_map(|(is_v2, dir)| {
+        let levels = directories(root, listed).into_iter().filter_map(|(is_v2, dir)| {
             let cgroup = Self { dir, names: if is_v2 { &V2 } else { &V1 } };
             cgroup.limit().filter(|limit| *limit > 0).map(|limit| (limit, cgroup))
         });
@@ -82,16 +82,16 @@ impl Cgroup {
     }
 }
 
-/// Returns the directories of the cgroups in `listed` that may have `controller`, from the process's own up to the root,
+/// Returns the directories of the cgroups in `listed` that may limit memory, from the process's own up to the root,
 /// and whether each is of version 2. In a container the path may be the host's, of which only the root is visible.
-pub fn directories(root: &Path, listed: &str, controller: &str) -> Vec<(bool, PathBuf)> {
+fn directories(root: &Path, listed: &str) -> Vec<(bool, PathBuf)> {
     let mut all = Vec::new();
     // A line is `number:controllers:path`; version 2 has the number 0 and no controllers.
     for line in listed.lines() {
         let (is_v2, top, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             ["0", "", path] => (true, root.to_owned(), path),
-            [_, controllers, path] if controllers.split(',').any(|c| c == controller) => {
-                (false, root.join(controller), path)
+            [_, controllers, path] if controllers.split(',').any(|c| c == "memory") => {
+                (false, root.join("memory"), path)
             }
             _ => continue,
         };

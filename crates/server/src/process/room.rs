@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 use etch_config::Config;
 use etch_disk::fs::absent_as_none;
+use etch_disk::fs::space::free_space;
 use etch_gotext::os_error_text;
 use rustix::fs::Access;
 use rustix::io::Errno;
@@ -85,13 +86,9 @@ pub(crate) fn check_directory(dir: &Path, bytes: u64) -> anyhow::Result<()> {
         bail!("{dir} is a mount point, which cannot be renamed; use a directory within it");
     }
     write_in(parent).map_err(failed)?;
-    let stats = rustix::fs::statvfs(parent).map_err(|e| failed(e.into()))?;
     // The current data will replace the `.old` copy from the last repair, which frees that space.
     let freed = if dir.try_exists().map_err(failed)? { size_on_disk(&old(dir)) } else { 0 };
-    // Skip the check on file systems that report a size of zero.
-    if stats.f_blocks > 0
-        && stats.f_bavail.saturating_mul(stats.f_frsize) < bytes.saturating_sub(freed)
-    {
+    if free_space(parent).map_err(failed)? < bytes.saturating_sub(freed) {
         // Round the size, because the message is logged again whenever its text changes.
         let parent = parent.display();
         let megabytes = bytes.div_ceil(100_000_000) * 100;

@@ -1,7 +1,7 @@
 //! `etcdserverpb.Cluster`: the member table, read and changed.
 
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_api::decode::decode;
@@ -201,11 +201,19 @@ async fn is_listed_among_etchs(net: &NetThreadState, given: &[String]) -> bool {
     answers.iter().all(|answer| answer.status().is_some())
 }
 
-/// `Survey`, with which `etchctl cluster status` works without access to the peer ports.
+/// `Survey`, with which `etchctl cluster status` works without access to the peer ports. A survey opens connections to
+/// all members, so the calls that arrive while one runs share its result.
 pub async fn survey(net: &NetThreadState) -> Result<Bytes, Status> {
-    let survey = judgment::survey(&net.shared, &net.shared.role.process().config).await;
-    let json = serde_json::to_vec(&survey).map_err(|error| internal(&error.into()))?;
-    Ok(encoded(&SurveyResponse { header: header(net), json: json.into() }))
+    let asked = Instant::now();
+    let mut last = net.shared.last_survey.lock().await;
+    let json = if let Some((_, json)) = last.as_ref().filter(|(ended, _)| *ended > asked) {
+        json.clone()
+    } else {
+        let survey = judgment::survey(&net.shared, &net.shared.role.process().config).await;
+        let json = serde_json::to_vec(&survey).map_err(|error| internal(&error.into()))?;
+        last.insert((Instant::now(), json.into())).1.clone()
+    };
+    Ok(encoded(&SurveyResponse { header: header(net), json }))
 }
 
 const LEADER_IS_ETCD: &str = "the leader cannot check a learner for a user who is known by certificate; \

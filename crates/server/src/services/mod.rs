@@ -22,6 +22,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use etch_api::decode::{decode, decode_txn};
 use etch_api::internal::RequestKind;
+use etch_api::lists;
 use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Code, Error, Method, Status};
 use etch_config::Mode;
@@ -38,7 +39,7 @@ use self::lock_queue::Caller;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::unary::{Call, CallResponse};
-use crate::calls::{CallKind, NetThreadState, claim, lists, reads, reserve};
+use crate::calls::{CallKind, NetThreadState, claim, failures, reads, reserve};
 
 /// The refusal of a snapshot before the member has caught up. The snapshot could replace a newer backup.
 const NO_SNAPSHOT: &str = "the member has had no quorum since its start, so its data may be outdated: take the snapshot from \
@@ -153,6 +154,7 @@ pub fn unary(
         counts_as,
         reservation,
         trace,
+        has_short_timeout: failures::is_short(began, info.deadline()),
         may_hang_up: Metadata::of(&info).may_hang_up,
         reply,
     };

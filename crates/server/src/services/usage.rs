@@ -122,6 +122,7 @@ pub fn top(net: &NetThreadState) -> Reply {
         users: loads(top.users, |name| named(String::from_utf8_lossy(&name).into_owned())),
         addresses: loads(top.addresses, |name| named(address_text(&name))),
         has_costs: true,
+        has_failures: true,
     };
     Reply::new(net.member.store.revision(), response.encode_to_vec().into())
 }
@@ -157,6 +158,7 @@ fn load(load: &Load) -> pb::Load {
         time_us: load.time_us,
         connections: load.connections,
         watchers: load.watchers,
+        failed: load.failed,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::time::Instant;
 
-use etch_api::Method;
+use etch_api::{Code, Method};
 use etch_rpc::stop::{only_waits, waits_in_queue};
 
 use super::EndedRequest;
@@ -25,6 +25,8 @@ pub struct Load {
     pub watches: u64,
     /// Other requests.
     pub others: u64,
+    /// The requests of all kinds that have ended with an error, or whose client has not waited for the response.
+    pub failed: u64,
     /// Events that were sent to watchers.
     pub events: u64,
     /// Bytes of requests.
@@ -46,6 +48,7 @@ impl AddAssign for Load {
         self.leases += more.leases;
         self.watches += more.watches;
         self.others += more.others;
+        self.failed += more.failed;
         self.events += more.events;
         self.received += more.received;
         self.sent += more.sent;
@@ -75,15 +78,30 @@ impl Load {
         if !waits {
             load.time_us = u64::try_from(ended.took.as_micros()).unwrap_or(0);
         }
+        // A client that no longer wants a lock or events ends its call.
+        let has_left = matches!(ended.code, Code::Canceled | Code::DeadlineExceeded);
+        load.failed = u64::from(ended.code != Code::Ok && !(waits && has_left));
         load
     }
 
     /// Multiplies all counts, for a sampled request that stands for `times` requests.
     pub(super) fn times(mut self, times: u32) -> Self {
         let Self {
-            reads, writes, leases, watches, others, events, received, sent, time_us, ..
+            reads,
+            writes,
+            leases,
+            watches,
+            others,
+            failed,
+            events,
+            received,
+            sent,
+            time_us,
+            ..
         } = &mut self;
-        for number in [reads, writes, leases, watches, others, events, received, sent, time_us] {
+        for number in
+            [reads, writes, leases, watches, others, failed, events, received, sent, time_us]
+        {
             *number *= u64::from(times);
         }
         self

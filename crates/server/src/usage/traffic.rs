@@ -309,6 +309,21 @@ mod tests {
     }
 
     #[test]
+    fn a_client_that_stops_waiting_for_a_lock_has_not_failed() {
+        let traffic = Traffic::new(Levels::default());
+        let subject = Subject::default();
+        for (method, code, times) in [
+            (Method::Range, Code::Ok, 1),
+            (Method::Range, Code::Canceled, 10),
+            (Method::Lock, Code::PermissionDenied, 100),
+            (Method::Lock, Code::DeadlineExceeded, 1000),
+        ] {
+            traffic.count(&EndedRequest { method, code, ..EndedRequest::range(&subject) }, times);
+        }
+        assert_eq!(traffic.top().total.failed, 110);
+    }
+
+    #[test]
     fn the_largest_holders_are_named_among_many() {
         let traffic = Traffic::new(Levels::default());
         one(&traffic, Method::Range, "/a", Some("busy"), 5);

@@ -407,6 +407,23 @@ fn deepest() -> Bytes {
 }
 
 #[test]
+fn the_count_before_decoding_agrees_with_the_check() {
+    let gets = |count| {
+        let get = Request::RequestRange(RangeRequest { key: bytes("k"), ..<_>::default() });
+        vec![RequestOp { request: Some(get) }; count]
+    };
+    let nest = |success, failure| {
+        let txn = TxnRequest { success, failure, ..<_>::default() };
+        vec![RequestOp { request: Some(Request::RequestTxn(txn)) }]
+    };
+    let success = [nest(gets(2), nest(gets(7), gets(3))), nest(gets(5), gets(6))].concat();
+    let request = TxnRequest { success, failure: gets(1), ..<_>::default() };
+    let ops = etch_api::lists::ops(&request.encode_to_vec()).expect("shallow");
+    assert_eq!(super::check_txn(&request, ops), Ok(()));
+    assert_eq!(super::check_txn(&request, ops - 1), Err(Error::TooManyOps));
+}
+
+#[test]
 fn the_deepest_transaction_has_stack_enough() {
     let all = || {
         let request = etch_api::decode::decode_txn(&deepest()).expect("as deep as may be");

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use etch_api::pb::etcdserverpb::AlarmType;
-use etch_disk::fs::real::free_space;
+use etch_disk::fs::space::free_space;
 use etch_disk::wal::SEGMENT_BYTES;
 use etch_gotext as go;
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use etch_disk::fs::absent_as_none;
-use etch_disk::fs::real::free_space;
+use etch_disk::fs::space::free_space;
 use etch_disk::wal;
 use etch_gotext as go;
 

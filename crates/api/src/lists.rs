@@ -4,10 +4,11 @@
 //! Requests have three kinds of lists: the comparisons and operations of a transaction, the peer
 //! URLs of a member, and the filters of a watcher. A filter is decoded to only 4 bytes.
 
-use etch_api::decode::{Broken, MAX_DEPTH};
-use etch_api::pb::etcdserverpb::{Compare, RequestOp};
-use etch_api::{Error, Method, Status};
 use prost::encoding::decode_varint;
+
+use crate::decode::{Broken, MAX_DEPTH};
+use crate::pb::etcdserverpb::{Compare, RequestOp};
+use crate::{Error, Method, Status};
 
 /// A request with up to this many items is decoded without a check. Its errors therefore come in
 /// etcd's order.
@@ -34,6 +35,17 @@ pub fn check(method: Method, message: &[u8], max_txn_ops: usize) -> Result<Optio
 /// Whether a transaction is cheap to decode.
 pub fn has_few_items(txn: &[u8]) -> bool {
     count(txn).is_ok_and(|count| count.items <= ITEMS_MAX)
+}
+
+/// Returns the lowest `--max-txn-ops` that allows a transaction.
+pub fn ops(txn: &[u8]) -> Result<usize, Broken> {
+    Ok(count(txn)?.ops)
+}
+
+/// Whether a transaction has a put, a delete or a nested transaction, and so goes through the log.
+pub fn may_write(txn: &[u8]) -> bool {
+    let mut operations = fields(txn, 2).chain(fields(txn, 3));
+    operations.any(|operation| (2..=4).any(|kind| fields(operation, kind).next().is_some()))
 }
 
 fn check_urls(message: &[u8], field: u64) -> Result<Option<u64>, Status> {
@@ -147,11 +159,11 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Option<(u64, &'a [u8])>, Broken
 
 #[cfg(test)]
 mod tests {
-    use etch_api::pb::etcdserverpb::request_op::Request;
-    use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
     use prost::Message as _;
 
     use super::*;
+    use crate::pb::etcdserverpb::request_op::Request;
+    use crate::pb::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 
     fn txn(compares: usize, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
         let ops = |all: Vec<Request>| all.into_iter().map(|r| RequestOp { request: Some(r) });
@@ -167,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_count_agrees_with_the_check_of_the_decoded_transaction() {
+    fn nested_transactions_are_counted() {
         let nested = |txn| vec![Request::RequestTxn(txn)];
         let deep = nested(txn(0, gets(2), nested(txn(7, gets(1), gets(3)))));
         let wide = nested(txn(1, gets(5), gets(6)));
@@ -179,10 +191,16 @@ mod tests {
                 Count { items: 42, txns: 4, ops: 11, is_malformed: false },
             ),
         ] {
-            let passes = |max_ops| etch_state::txn::check_txn(&request, max_ops).is_ok();
-            assert!(passes(want.ops) && (want.ops == 0 || !passes(want.ops - 1)));
             assert_eq!(count(&request.encode_to_vec()), Ok(want));
         }
+    }
+
+    #[test]
+    fn a_write_is_found_in_either_branch() {
+        let writes = |success, failure| may_write(&txn(1, success, failure).encode_to_vec());
+        let put = vec![Request::RequestPut(PutRequest::default())];
+        assert!(!writes(gets(2), gets(1)));
+        assert!(writes([gets(2), put.clone()].concat(), gets(0)) && writes(gets(1), put));
     }
 
     #[test]
