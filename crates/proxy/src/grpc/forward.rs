@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::time::Instant;
 
 use bytes::Bytes;
-use etch_api::Method;
+use etch_api::{Error, Method, lists};
 use etch_rpc::client::UnaryResponse;
 use etch_rpc::{
     CallInfo, Code, Handler, LocalFuture, MessageStream, Payload, Peer, PlainBody, Responder,
@@ -22,6 +22,10 @@ use super::{Proxy, cache, keepalive, watch};
 /// arrives. Up to this size a read is retried if its member fails, and the response is compressed
 /// for clients that ask for it.
 const WHOLE_MAX: usize = 256 << 10;
+
+/// The default of the members' `--max-txn-ops`. Decoding takes up to a hundred times the size of a transaction, so
+/// the proxy decodes a large transaction with more operations only if the cluster allows that many.
+const DEFAULT_MAX_TXN_OPS: usize = 128;
 
 /// Returns the status of a failed call. After the deadline, `Unavailable` and `Canceled` become
 /// `DeadlineExceeded`.
@@ -162,6 +166,15 @@ async fn ask(
 ) -> Result<Payload, Status> {
     let shared = &proxy.shared;
     let Forwarded { caller, metadata, .. } = Forwarded::of(call).check()?;
+    if method == Method::Txn
+        && let Err(status) = lists::check(method, &message, DEFAULT_MAX_TXN_OPS)
+    {
+        if status != Status::from(Error::TooManyOps) {
+            return Err(status);
+        }
+        Box::pin(proxy.upstream.check_ops(metadata, call.deadline(), lists::ops(&message)?))
+            .await?;
+    }
     if let Some(leasing) = &shared.leasing
         && let Some(answer) = Box::pin(leasing.unary(proxy, method, call, &message)).await
     {

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::request_op::Request as Operation;
-use etch_api::pb::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use etch_api::pb::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
 use etch_api::{Error, Method};
 use etch_net::Address;
 use etch_os::logging::Logger;
@@ -239,6 +239,23 @@ impl Upstream {
         Ok(cache::revision(front(
             &self.unary(Request::own(Method::Txn, metadata, &message)).await?,
         )))
+    }
+
+    /// Fails unless the cluster's `--max-txn-ops` allows `ops` operations. The check sends that many comparisons without
+    /// a key. A member counts the comparisons first, and then refuses the missing key.
+    pub(super) async fn check_ops(
+        &self,
+        metadata: &Metadata,
+        deadline: Option<Instant>,
+        ops: usize,
+    ) -> Result<(), Status> {
+        let one = TxnRequest { compare: vec![Compare::default()], ..<_>::default() };
+        let message = one.encode_to_vec().repeat(ops).into();
+        let request = Request { deadline, ..Request::own(Method::Txn, metadata, &message) };
+        match self.unary(request).await {
+            Err(status) if status != Status::from(Error::EmptyKey) => Err(status),
+            _ => Ok(()),
+        }
     }
 
     /// Fails with `ResourceExhausted` if a request for the cluster is larger than
