@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use etch_config::Config;
 use etch_os::log_warn;
 
 use crate::memory::POLL_INTERVAL;
@@ -11,14 +12,13 @@ use crate::shared::Shared;
 
 /// How often the limits file is polled.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the thread looks for a cgroup that has got a memory limit.
+const CGROUP_SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// While less than half of the memory limit is in use, the poll interval for memory is longer by this factor.
 const LOW_USAGE_POLL_FACTOR: u32 = 5;
 
-/// Starts the thread, if there is a memory limit or a limits file. It ends with the member.
-pub fn start(shared: &Arc<Shared>, limits_file: &str) -> anyhow::Result<()> {
-    if shared.memory.limit() == 0 && !shared.usage.budgets.have_a_file() {
-        return Ok(());
-    }
+/// Starts the thread. It ends with the member.
+pub fn start(shared: &Arc<Shared>, config: &Config) -> anyhow::Result<()> {
     if shared.memory.limit() > 0 && !shared.memory.is_measured() {
         log_warn!(
             shared.member.log,
@@ -28,17 +28,21 @@ pub fn start(shared: &Arc<Shared>, limits_file: &str) -> anyhow::Result<()> {
         );
     }
     let own = Arc::clone(shared);
-    let path = limits_file.to_owned();
-    shared.member.lifecycle.spawn("limits", move || run(&own, &path)).map(drop)
+    let (path, follows_cgroup) = (config.limits_file.clone(), config.memory_limit == 0);
+    shared.member.lifecycle.spawn("limits", move || run(&own, &path, follows_cgroup)).map(drop)
 }
 
-fn run(shared: &Shared, limits_file: &str) {
-    let mut file = Instant::now();
+fn run(shared: &Shared, limits_file: &str, follows_cgroup: bool) {
+    let (mut file, mut searched) = (Instant::now(), Instant::now());
     let memory = &shared.memory;
     let mut was_auth_off = false;
     for number in 0.. {
+        if follows_cgroup && searched.elapsed() >= CGROUP_SEARCH_INTERVAL {
+            searched = Instant::now();
+            memory.find_cgroup();
+        }
         memory.measure(number);
-        if file.elapsed() >= FILE_POLL_INTERVAL {
+        if shared.usage.budgets.have_a_file() && file.elapsed() >= FILE_POLL_INTERVAL {
             file = Instant::now();
             let has_changed =
                 !is_just_emptied(limits_file, SystemTime::now()) && shared.usage.budgets.reload();
@@ -51,9 +55,11 @@ fn run(shared: &Shared, limits_file: &str) {
             }
             was_auth_off = is_auth_off;
         }
-        let is_usage_low = memory.used() < memory.limit() / 2 || memory.limit() == 0;
-        let pause =
-            if is_usage_low { POLL_INTERVAL * LOW_USAGE_POLL_FACTOR } else { POLL_INTERVAL };
+        let pause = match memory.limit() {
+            0 => FILE_POLL_INTERVAL,
+            limit if memory.used() < limit / 2 => POLL_INTERVAL * LOW_USAGE_POLL_FACTOR,
+            _ => POLL_INTERVAL,
+        };
         if shared.member.lifecycle.wait(pause, |progress| progress.is_halted).is_halted {
             return;
         }

@@ -140,7 +140,7 @@ pub fn serve(
     // One mailbox per client thread, plus one for the peer thread.
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
     let (running, tasks) = stopped.run(&mailboxes)?;
-    limits_thread::start(&shared, &config.limits_file)?;
+    limits_thread::start(&shared, &config)?;
     resources::start(&shared, config)?;
     bind::log_open(config, member.identity.member, &member.log);
     let served = ServedPort::of(&listeners);
@@ -394,8 +394,6 @@ pub fn memory_shares(config: &Config) -> MemoryShares {
 pub fn limits(config: &Config) -> Limits {
     // gRPC encodes message lengths in 32 bits.
     let largest = config.max_request_bytes.min(u32::MAX.into()) as usize;
-    // Less than the node's share for proposals, so that large puts wait in the client instead of being refused.
-    let admitted = (memory_shares(config).0 / 16).clamp(4 << 20, 64 << 20);
     Limits {
         max_concurrent_streams: config
             .max_concurrent_streams
@@ -403,7 +401,7 @@ pub fn limits(config: &Config) -> Limits {
         keepalive_min_time: config.grpc_keepalive_min_time,
         keepalive_interval: Some(config.grpc_keepalive_interval).filter(|t| !t.is_zero()),
         keepalive_timeout: config.grpc_keepalive_timeout,
-        admitted_in_process: Permits::new(admitted),
+        admitted_in_process: Permits::new(memory::share_of_uploads(config.memory_limit)),
         ..Limits::for_messages(largest + (512 << 10))
     }
 }

@@ -7,13 +7,14 @@ use std::task::{Context, Poll};
 
 use crate::json::{Endpoint, error_line, result_line};
 use bytes::Bytes;
-use etch_rpc::{BoxError, Buffered, Handler, LocalStream, PayloadSource, PlainBody, Status};
+use etch_rpc::{BoxError, Buffered, Code, Handler, LocalStream, PayloadSource, PlainBody, Status};
 use http::request::Parts;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::sync::mpsc;
 
 use crate::Common;
+use crate::uploads::{SMALL, Upload, Uploads};
 
 /// The size of the chunks in which a large response is sent, in bytes.
 const PIECE: usize = 64 << 10;
@@ -24,46 +25,98 @@ pub struct RequestBody {
     /// Whether the client ends the body without waiting for a response. True for HTTP, and false
     /// for WebSocket.
     ends: bool,
-    /// The memory account of a request over HTTP/2, where a connection can have many requests.
-    buffered: Option<Buffered>,
+    /// The bytes of the earlier chunks that the caller still keeps.
+    kept: usize,
+    account: Account,
+}
+
+/// Where the memory of a request is counted.
+enum Account {
+    Http2(Buffered),
+    /// Over HTTP/1.1, or over a WebSocket, which shares its upload with the body.
+    Upload(Rc<Upload>),
 }
 
 impl RequestBody {
-    /// Wraps the body of an HTTP request.
-    pub fn new(head: &Parts, body: PlainBody) -> Self {
-        Self { body, ends: true, buffered: head.extensions.get().cloned() }
+    /// Wraps the body of an HTTP request, of which the caller keeps at most `limit` bytes at a time.
+    pub(crate) fn new(head: &Parts, body: PlainBody, uploads: &Uploads, limit: usize) -> Self {
+        let length = body.size_hint().upper().and_then(|length| usize::try_from(length).ok());
+        let upload = || Upload::new(uploads, length.map_or(limit, |length| length.min(limit)));
+        let buffered = head.extensions.get().cloned();
+        let account = buffered.map_or_else(|| Account::Upload(upload().into()), Account::Http2);
+        Self { body, ends: true, kept: 0, account }
     }
 
     /// Creates a body that reads from a channel, for requests that arrive over WebSocket.
-    pub fn from_channel(receiver: mpsc::Receiver<Bytes>) -> Self {
-        Self { body: Box::pin(Channel(receiver)), ends: false, buffered: None }
+    pub(crate) fn from_channel(receiver: mpsc::Receiver<Bytes>, upload: Rc<Upload>) -> Self {
+        let account = Account::Upload(upload);
+        Self { body: Box::pin(Channel(receiver)), ends: false, kept: 0, account }
     }
 
     /// Returns whether the requests arrive over WebSocket.
-    pub fn is_websocket(&self) -> bool {
+    pub(crate) fn is_websocket(&self) -> bool {
         !self.ends
     }
 
     /// Reports how many bytes of the earlier chunks the caller still keeps.
-    pub fn keeps(&self, bytes: usize) {
-        self.buffered.iter().for_each(|buffered| buffered.set(bytes));
+    pub(crate) fn keeps(&mut self, bytes: usize) {
+        self.kept = bytes;
+        match &mut self.account {
+            Account::Http2(buffered) => buffered.set(bytes),
+            Account::Upload(upload) if self.ends && bytes <= SMALL && upload.has_room() => {
+                *upload = upload.renewed().into();
+            }
+            Account::Upload(_) => {}
+        }
     }
 
     /// Returns the next chunk, or `None` if the body has ended. Fails if the body is cut off or
-    /// malformed.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, BoxError> {
-        while let Some(frame) = self.body.frame().await {
-            if let Ok(data) = frame?.into_data() {
-                return Ok(Some(data));
+    /// malformed, or if a large request stalls while others wait.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let upload = match &self.account {
+            Account::Upload(upload) if self.kept > SMALL => upload,
+            _ => return next_chunk(&mut self.body).await,
+        };
+        upload.reserve().await;
+        tokio::select! {
+            biased;
+            chunk = next_chunk(&mut self.body) => {
+                upload.received(chunk.iter().flatten().map(Bytes::len).sum());
+                chunk
             }
+            status = upload.evicted() => Err(status),
         }
-        Ok(None)
+    }
+
+    /// Reads the whole body, which may have up to `limit` bytes. The bytes count as kept until the body is dropped.
+    pub async fn whole(&mut self, limit: usize) -> Result<Vec<u8>, Status> {
+        let mut all = Vec::new();
+        while let Some(chunk) = self.next().await? {
+            if all.len() + chunk.len() > limit {
+                return Err(Status::new(Code::InvalidArgument, "length limit exceeded"));
+            }
+            all.extend_from_slice(&chunk);
+            self.keeps(all.len());
+        }
+        Ok(all)
     }
 
     /// Reads and discards the rest of an HTTP body. Does nothing for a WebSocket.
-    pub async fn drain(&mut self) {
+    pub(crate) async fn drain(&mut self) {
+        self.keeps(0);
         while self.ends && matches!(self.next().await, Ok(Some(_))) {}
     }
+}
+
+async fn next_chunk(body: &mut PlainBody) -> Result<Option<Bytes>, Status> {
+    while let Some(frame) = body.frame().await {
+        // A broken body must not count as an empty request. The text is that of Go's server.
+        let frame = frame.map_err(|_| Status::new(Code::InvalidArgument, "unexpected EOF"))?;
+        if let Ok(data) = frame.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
 }
 
 /// An HTTP body that yields the chunks received from a channel.

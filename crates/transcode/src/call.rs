@@ -33,7 +33,7 @@ static CONVERTING: Semaphore = Semaphore::const_new(AT_A_TIME);
 /// for a second assumes that its client has stalled.
 const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The largest ratio of a message's length in compact JSON to that in protobuf.
-const INFLATION: usize = 2;
+pub(super) const INFLATION: usize = 2;
 
 /// The requests of a stream, as its handler receives them.
 type Messages = mpsc::Receiver<Result<Bytes, Status>>;
@@ -95,14 +95,14 @@ impl Requests {
                 if wire.len() > self.max {
                     return Err(too_large(wire.len(), self.max));
                 }
+                self.body.keeps(self.values.held());
                 return Ok(Some(wire.into()));
             }
             if self.ended {
                 return Ok(None);
             }
             self.body.keeps(self.values.held());
-            // A broken body must not count as an empty request. The text is that of Go's server.
-            match self.body.next().await.map_err(|_| invalid_argument("unexpected EOF"))? {
+            match self.body.next().await? {
                 Some(bytes) => self.values.push(&bytes),
                 None => self.ended = true,
             }
@@ -406,7 +406,8 @@ mod tests {
     fn gateway(kvs: usize) -> (JsonHandler<FixedHandler>, StopSignal) {
         // `kvs` of a `RangeResponse`, each an empty message.
         let message = [0x12u8, 0].repeat(kvs);
-        let common = Common { gateway: Gateway::new(), version: "", max_message: 1 << 20 };
+        let (gateway, uploads) = (Gateway::new(), crate::Uploads::new(1 << 20));
+        let common = Common { gateway, version: "", max_message: 1 << 20, uploads };
         let says = Rc::new(FixedHandler(message.into(), Stats::default()));
         let json = JsonHandler::new(Arc::new(common), says, Rc::default());
         let stop = json.peer.stop.clone();
@@ -460,6 +461,26 @@ mod tests {
         assert!(first.is_pending(), "the client may still send the last chunk");
         drop(sender);
         assert_eq!(answer.await.status(), StatusCode::OK);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_request_waits_for_one_that_has_stalled() {
+        let (json, _stop) = gateway(1);
+        let call = async |chunks: &[&str], ends: bool| {
+            let (sender, receiver) = mpsc::channel(chunks.len());
+            for chunk in chunks {
+                sender.try_send(Bytes::copy_from_slice(chunk.as_bytes())).expect("room");
+            }
+            let _sender = (!ends).then_some(sender);
+            let began = tokio::time::Instant::now();
+            let status = json.respond(&mut range(), Box::pin(Channel(receiver))).await.status();
+            (status.as_u16(), began.elapsed().as_secs())
+        };
+        let start = format!("{{{}", " ".repeat(100_000));
+        let (stalled, large) = ([&*start], [&*start, "}"]);
+        let all =
+            tokio::join!(biased; call(&stalled, false), call(&large, true), call(&["{}"], true));
+        assert_eq!(all, ((429, 2), (200, 2), (200, 0)));
     }
 
     #[tokio::test]

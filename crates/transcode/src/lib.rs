@@ -15,6 +15,7 @@ pub mod json;
 pub mod origin;
 pub mod page;
 mod socket;
+mod uploads;
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -27,10 +28,11 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri};
 
-use body::RequestBody;
 use page::whole;
 
+pub use body::RequestBody;
 pub use http1::{Http1Limits, serve_http1};
+pub use uploads::Uploads;
 
 /// The path prefix of all gateway routes.
 pub const PREFIX: &str = "/v3/";
@@ -48,6 +50,8 @@ pub struct Common {
     pub version: &'static str,
     /// The maximum size of a request in bytes, after its conversion to protobuf.
     pub max_message: usize,
+    /// The room for large requests that are still arriving.
+    pub uploads: Uploads,
 }
 
 /// Serves the JSON gateway requests of one connection.
@@ -145,8 +149,13 @@ impl<H: Handler> JsonHandler<H> {
         } else if socket::is_asked_for(head) {
             self.socket(head)
         } else {
-            self.call(head, RequestBody::new(head, body)).await
+            self.call(head, self.body(head, body, self.common.max_message * call::INFLATION)).await
         }
+    }
+
+    /// Wraps the body of an HTTP request, of which the caller keeps at most `limit` bytes at a time.
+    pub fn body(&self, head: &Parts, body: PlainBody, limit: usize) -> RequestBody {
+        RequestBody::new(head, body, &self.common.uploads, limit)
     }
 
     /// Routes a request under `/v3/` to its gRPC method, with the request's timeout and metadata.

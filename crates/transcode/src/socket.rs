@@ -1,8 +1,12 @@
 //! The JSON gateway over WebSocket. Each incoming message is one request of the call, and each line
 //! of the response is sent as one message.
 
-use std::mem;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{io, mem};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +22,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Ver
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -28,16 +32,17 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::body::RequestBody;
+use crate::uploads::{SMALL, Upload};
 use crate::{JsonHandler, whole};
 
 /// The maximum size of a WebSocket message from a client, in bytes.
 const MAX_MESSAGE: usize = 4 << 20;
 /// Longer responses are sent in several frames. The library copies each frame into a buffer that
-/// it keeps, and moves the rest of that buffer after every partial write.
-const MAX_SENT_FRAME: usize = 1 << 20;
+/// never shrinks.
+const MAX_SENT_FRAME: usize = 16 << 10;
 /// The maximum number of requests queued for the call. The socket is not read while the queue is
 /// full.
-const WAITING: usize = 16;
+const WAITING: usize = 1;
 /// The connection is closed if a write to the client takes longer than this.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -123,8 +128,11 @@ impl<H: Handler> JsonHandler<H> {
     /// Relays messages between the WebSocket and the call, until either ends.
     pub(super) async fn talk(&self, io: impl AsyncRead + AsyncWrite + Unpin, head: Parts) {
         let (sender, receiver) = mpsc::channel(WAITING);
-        let mut serving = Box::pin(self.call(&head, RequestBody::from_channel(receiver)));
-        let mut socket = open(io).await;
+        // The library keeps the buffer of its largest message, so a socket keeps its room until it closes.
+        let upload = Rc::new(Upload::new(&self.common.uploads, MAX_MESSAGE));
+        let body = RequestBody::from_channel(receiver, Rc::clone(&upload));
+        let mut serving = Box::pin(self.call(&head, body));
+        let mut socket = open(io, upload).await;
         let mut answer: Option<PlainBody> = None;
         let mut output = Output::default();
         while !output.is_last {
@@ -150,33 +158,120 @@ impl<H: Handler> JsonHandler<H> {
     }
 }
 
-async fn open<IO: AsyncRead + AsyncWrite + Unpin>(io: IO) -> WebSocketStream<IO> {
+type Socket<IO> = WebSocketStream<Metered<IO>>;
+
+/// A connection that stops reading a large message until `upload` has room.
+struct Metered<IO> {
+    io: IO,
+    upload: Rc<Upload>,
+    /// The bytes that were read of the present message, to within the size of one read.
+    read: usize,
+}
+
+impl<IO> Metered<IO> {
+    fn needs_room(&self) -> bool {
+        self.read > SMALL && !self.upload.has_room()
+    }
+
+    fn end_message(&mut self) {
+        self.read = 0;
+        self.upload.completed();
+    }
+
+    /// Leaves out a control frame with a payload of `len` bytes. Such a frame can come within a message.
+    fn skip(&mut self, len: usize) {
+        const HEADER_BYTES: usize = 6;
+        self.read = self.read.saturating_sub(HEADER_BYTES + len);
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for Metered<IO> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.needs_room() {
+            // No waker is needed, because `read_message` sees this state and waits for the room.
+            return Poll::Pending;
+        }
+        let before = buffer.filled().len();
+        let polled = Pin::new(&mut self.io).poll_read(cx, buffer);
+        let read = buffer.filled().len() - before;
+        self.read += read;
+        self.upload.received(read);
+        polled
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for Metered<IO> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+async fn open<IO: AsyncRead + AsyncWrite + Unpin>(io: IO, upload: Rc<Upload>) -> Socket<IO> {
     let config = WebSocketConfig::default()
         // The default would cost 128 KiB for each idle watch.
         .read_buffer_size(4096)
+        .write_buffer_size(0)
         // Unlike the size of a message, that of a frame is checked before its payload is read.
         .max_frame_size(Some(MAX_MESSAGE))
         .max_message_size(Some(MAX_MESSAGE));
-    WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await
+    WebSocketStream::from_raw_socket(Metered { io, upload, read: 0 }, Role::Server, Some(config))
+        .await
 }
 
-/// Reads one message, and passes a request on to the call. Cancel-safe.
+/// Like [`read_message`], but closes a socket whose room other requests need. Cancel-safe.
 async fn receive<IO: AsyncRead + AsyncWrite + Unpin>(
-    socket: &mut WebSocketStream<IO>,
+    socket: &mut Socket<IO>,
+    call: &mpsc::Sender<Bytes>,
+    output: &mut Output,
+) {
+    let upload = Rc::clone(&socket.get_ref().upload);
+    tokio::select! {
+        biased;
+        () = read_message(socket, call, output) => {}
+        _ = upload.evicted() => output.close(CloseCode::Again),
+    }
+}
+
+/// Reads one message, and passes a request on to the call. For a large message, it first returns when the socket has
+/// got its room. Cancel-safe.
+async fn read_message<IO: AsyncRead + AsyncWrite + Unpin>(
+    socket: &mut Socket<IO>,
     call: &mpsc::Sender<Bytes>,
     output: &mut Output,
 ) {
     // A call that accepts no more requests may still respond. Then discard the requests and keep
     // reading, to notice when the client disconnects.
     let permit = call.reserve().await;
-    match socket.next().await {
+    let next = poll_fn(|cx| match socket.poll_next_unpin(cx) {
+        Poll::Pending if socket.get_ref().needs_room() => Poll::Ready(None),
+        polled => polled.map(Some),
+    });
+    let Some(message) = next.await else { return socket.get_ref().upload.reserve().await };
+    match message {
         Some(Ok(request @ (Message::Text(_) | Message::Binary(_)))) => {
+            socket.get_mut().end_message();
             if let Ok(permit) = permit {
                 permit.send([&request.into_data()[..], b"\n"].concat().into());
             }
         }
         Some(Ok(Message::Close(_))) | None => output.is_last = true,
-        Some(Ok(_)) => {}
+        Some(Ok(control)) => socket.get_mut().skip(control.len()),
         Some(Err(Error::Capacity(_))) => output.close(CloseCode::Size),
         Some(Err(Error::Utf8(_))) => output.close(CloseCode::Invalid),
         Some(Err(_)) => output.close(CloseCode::Protocol),
@@ -243,6 +338,7 @@ mod tests {
     use tokio::io::{AsyncWriteExt as _, duplex};
 
     use super::*;
+    use crate::Uploads;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pair = |(name, value): &(&'static str, &'static str)| {
@@ -261,6 +357,36 @@ mod tests {
         assert_eq!(of(&[("sec-websocket-protocol", "json")]), None);
     }
 
+    fn upload() -> Rc<Upload> {
+        Rc::new(Upload::new(&Uploads::default(), MAX_MESSAGE))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_large_message_waits_for_room() {
+        let uploads = Uploads::new(1);
+        let other = Upload::new(&uploads, 1);
+        other.reserve().await;
+        let message = |len| [header(0x81, len), vec![b' '; len]].concat();
+        let pings = b"\x89\x80\0\0\0\0".repeat(SMALL / 4);
+        let bytes = [pings, message(SMALL / 2).repeat(5), message(2 * SMALL)].concat();
+        let (mut client, io) = duplex(bytes.len());
+        client.write_all(&bytes).await.expect("room");
+        let mut socket = open(io, Upload::new(&uploads, MAX_MESSAGE).into()).await;
+        let (call, mut requests) = mpsc::channel(10);
+        let mut read_all = async || {
+            let mut output = Output::default();
+            let mut step = async || {
+                let step = receive(&mut socket, &call, &mut output);
+                tokio::time::timeout(WRITE_TIMEOUT, step).await.is_ok()
+            };
+            while step().await {}
+            std::iter::from_fn(|| requests.try_recv().ok()).count()
+        };
+        assert_eq!(read_all().await, 5);
+        drop(other);
+        assert_eq!(read_all().await, 1);
+    }
+
     /// Reads `bytes` for a call that accepts no requests, until the connection ends. The client
     /// disconnects after the bytes if `leaves`. Returns the code of the server's close frame.
     async fn close_code(bytes: &[u8], leaves: bool) -> Option<CloseCode> {
@@ -268,7 +394,7 @@ mod tests {
         client.write_all(bytes).await.expect("room");
         let _client = (!leaves).then_some(client);
         let (mut socket, call, mut output) =
-            (open(io).await, mpsc::channel(1).0, Output::default());
+            (open(io, upload()).await, mpsc::channel(1).0, Output::default());
         while !output.is_last {
             let step = receive(&mut socket, &call, &mut output);
             tokio::time::timeout(WRITE_TIMEOUT, step).await.expect("the end is noticed");
@@ -314,7 +440,7 @@ mod tests {
         output.end();
         let (client, io) = duplex(2 * long.len());
         let mut messages = stream::iter(output.messages.into_iter().map(Ok));
-        open(io).await.send_all(&mut messages).await.expect("room");
+        open(io, upload()).await.send_all(&mut messages).await.expect("room");
         let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
         for line in ["a", "bc", &long, "d"] {
             assert!(client.next().await.expect("open").expect("valid") == Message::text(line));

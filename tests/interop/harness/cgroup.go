@@ -65,6 +65,12 @@ func cgroupWrapper(dir string) []string {
 	return []string{"sh", "-c", `echo $$ >"$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs")}
 }
 
+// Add moves a running server into the group.
+func (g *MemoryCgroup) Add(t testing.TB, s *Server) {
+	t.Helper()
+	g.set(t, "cgroup.procs", s.Cmd.Process.Pid)
+}
+
 // oomKills returns the number of the group's processes that the kernel has killed for lack of memory.
 func (g *MemoryCgroup) oomKills(t testing.TB) (kills int) {
 	t.Helper()

@@ -40,8 +40,8 @@ use etch_os::{log_error, log_info, log_warn, notify};
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_rpc::{Limits, Status};
 use etch_tls::{Acceptor, Event, HandshakeLimiter, self_signed};
-use etch_transcode::Common;
 use etch_transcode::json::Gateway;
+use etch_transcode::{Common, Uploads};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch as channel};
 use tokio::task::spawn_local;
@@ -232,6 +232,7 @@ fn json(limits: &Limits) -> Arc<Common> {
         gateway: Gateway::new(),
         version: etch_api::ETCD_VERSION,
         max_message: limits.max_recv_message,
+        uploads: Uploads::default(),
     })
 }
 

@@ -16,8 +16,9 @@ use etch_cluster::health::{Finding, Level, Replica};
 use etch_config::{ETCD_VERSION, release};
 use etch_member::Member;
 use etch_raft_node::requests::Claim;
-use etch_rpc::{CallInfo, Peer, PlainBody, Status};
+use etch_rpc::{CallInfo, Peer, Status};
 use etch_state::auth::{ROOT, View};
+use etch_transcode::RequestBody;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
@@ -37,7 +38,7 @@ pub async fn answer(
     net: &Rc<NetThreadState>,
     peer: &Peer,
     head: &Parts,
-    body: PlainBody,
+    body: RequestBody,
 ) -> Option<Result<String, Status>> {
     let path = head.uri.path();
     const PATHS: [&str; 6] =

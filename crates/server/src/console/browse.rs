@@ -9,15 +9,15 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use etch_api::{Code, KeyRange, Status};
 use etch_raft_node::requests::Claim;
-use etch_rpc::PlainBody;
 use etch_state::mvcc::{Budget, EventFilter, Paging, ReadError, Revision, Store};
+use etch_transcode::RequestBody;
 use etch_values::{Decoded, View};
-use http_body_util::{BodyExt as _, Limited};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use super::previews::previews;
+use crate::calls::reserve::LARGE_RESPONSE_BYTES;
 use crate::calls::{NetThreadState, internal};
 
 /// The paths of the routes for browsing keys.
@@ -32,6 +32,8 @@ const SEARCH_BUDGET: usize = 100_000;
 /// Limits how much history one search for deleted keys reads.
 const HISTORY_BUDGET: Budget =
     Budget { events: SEARCH_BUDGET, bytes: 16 << 20, visited: SEARCH_BUDGET };
+/// Parsing a request and showing its values takes about this many times the size of its body.
+const BODY_INFLATION: u64 = 16;
 
 #[derive(Clone, Default)]
 struct Base64(Bytes);
@@ -69,19 +71,24 @@ struct Request {
     reveal: bool,
 }
 
+/// The maximum size of a request's body. It has room for two values of the maximum size in base64.
+pub fn body_limit(net: &NetThreadState) -> usize {
+    net.shared.limits.max_request_bytes.saturating_mul(3).max(4 << 20)
+}
+
 /// Answers a request for one of [`PATHS`].
 pub async fn answer(
     net: &NetThreadState,
     claim: &Claim,
     path: &str,
-    body: PlainBody,
+    mut body: RequestBody,
 ) -> Result<Value, Status> {
     let invalid = |why: String| Status::new(Code::InvalidArgument, why);
-    // The body must have room for two values of the maximum size in base64.
-    let limit = net.shared.limits.max_request_bytes.saturating_mul(3).max(4 << 20);
-    let body = Limited::new(body, limit).collect().await.map_err(|why| invalid(why.to_string()))?;
-    let request: Request =
-        serde_json::from_slice(&body.to_bytes()).map_err(|why| invalid(why.to_string()))?;
+    let text = body.whole(body_limit(net)).await?;
+    let memory = &net.shared.memory;
+    let need = text.len() as u64 * BODY_INFLATION;
+    let _reservation = memory.reserve(if need > LARGE_RESPONSE_BYTES { need } else { 0 }).await?;
+    let request: Request = serde_json::from_slice(&text).map_err(|why| invalid(why.to_string()))?;
     let range = |key: &Base64, is_prefix: bool| {
         let range = match (is_prefix, &request.end) {
             (true, Some(end)) => KeyRange::new(key.0.clone(), end.0.clone()),
@@ -108,6 +115,7 @@ pub async fn answer(
         }
         "/api/search" if request.deleted => {
             let range = range(&request.key, true)?;
+            let _history = memory.reserve(HISTORY_BUDGET.bytes as u64).await?;
             let found = pool.run(move || find_deleted(&store, &range, &request)).await;
             Ok(found.map_err(|error| internal(&error))??)
         }

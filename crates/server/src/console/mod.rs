@@ -20,7 +20,7 @@ use bytes::Bytes;
 use etch_config::Config;
 use etch_rpc::{Handler, Peer, PlainBody, Status};
 use etch_transcode::origin::Hosts;
-use etch_transcode::{JsonHandler, PREFIX};
+use etch_transcode::{JsonHandler, PREFIX, RequestBody};
 use futures_util::future::join;
 use http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
@@ -85,6 +85,7 @@ pub async fn respond(
             Err(status) => failed(&status).map(whole),
         }
     } else {
+        let body = json.body(&head, body, browse::body_limit(net));
         finish(&head, own(console, net, peer, &head, body).await).map(whole)
     };
     protect(response.headers_mut());
@@ -119,7 +120,7 @@ async fn own(
     net: &Rc<NetThreadState>,
     peer: &Peer,
     head: &Parts,
-    body: PlainBody,
+    body: RequestBody,
 ) -> Response<Bytes> {
     let is_allowed = match browse::PATHS.contains(&head.uri.path()) {
         true => head.method == Method::POST,

@@ -34,7 +34,7 @@ where
     let answer = async |head, body| match first(head, body).await {
         Ok(response) => response,
         Err((head, body)) => {
-            limits.with_whole_body(body, async |_| site.respond(pages, &head).await).await
+            limits.without_body(body, async || site.respond(pages, &head).await).await
         }
     };
     serve_http1(io, &limits, stop, answer).await.map_err(std::io::Error::other)

@@ -5,12 +5,12 @@
 //! measured, since many can come at once. If the kernel does not report the memory in use, only the
 //! reservations count.
 
-pub mod cgroup;
+mod cgroup;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etch_api::{Code, Status};
@@ -41,6 +41,14 @@ pub fn available(limit: u64) -> u64 {
     [own, machine].into_iter().filter(|bytes| *bytes > 0).min().unwrap_or(0)
 }
 
+/// The bytes that the large requests of one protocol may take while they arrive. This is less than the node's share for
+/// proposals, so that large puts wait in the client instead of being refused.
+pub fn share_of_uploads(limit: u64) -> usize {
+    const MAX: u64 = 64 << 20;
+    let share = Some(available(limit) / 16).filter(|share| *share > 0);
+    share.map_or(MAX, |share| share.clamp(4 << 20, MAX)) as usize
+}
+
 /// The machine's memory, from the text of `/proc/meminfo`.
 fn total(meminfo: &str) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -57,7 +65,8 @@ pub struct Memory {
     reserved: Arc<Reserved>,
     /// The cgroup's memory that is not the process's own: mainly the kernel's socket buffers.
     overhead: AtomicU64,
-    cgroup: Option<Cgroup>,
+    /// The cgroup with the lowest limit, once one has been found.
+    cgroup: Mutex<Option<Cgroup>>,
     /// `/proc/self/statm`, kept open because it is read up to fifty times a second.
     statm: Option<File>,
 }
@@ -123,11 +132,25 @@ impl Memory {
             refused: AtomicU64::new(0),
             reserved: Arc::default(),
             overhead: AtomicU64::new(0),
-            cgroup,
+            cgroup: Mutex::new(cgroup),
             statm: File::open("/proc/self/statm").ok(),
         };
         memory.measure(0);
         memory
+    }
+
+    /// Looks for the cgroup with the lowest limit again, because any cgroup can get a limit while the process runs. The
+    /// limit of that cgroup replaces the present limit.
+    pub fn find_cgroup(&self) {
+        // If no cgroup has a limit, the previous cgroup stays, and shows that its limit was lifted.
+        if let Some(found) = Cgroup::of_this_process() {
+            *self.cgroup() = Some(found);
+            self.measure(0);
+        }
+    }
+
+    fn cgroup(&self) -> MutexGuard<'_, Option<Cgroup>> {
+        self.cgroup.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The limit in bytes; 0 is none.
@@ -150,7 +173,7 @@ impl Memory {
         let settled = self.reserved.settled.swap(0, Ordering::Acquire);
         let own = self.own();
         if let Some(cgroup) =
-            self.cgroup.as_ref().filter(|_| number.is_multiple_of(CGROUP_POLL_STRIDE))
+            self.cgroup().as_ref().filter(|_| number.is_multiple_of(CGROUP_POLL_STRIDE))
         {
             // A container's limit can change while it runs. If a value cannot be read, the previous one stays.
             if let Some(limit) = cgroup.limit() {

@@ -14,7 +14,7 @@ use etch_rpc::{
     Stats, Status, StreamSender,
 };
 use etch_transcode::json::Gateway;
-use etch_transcode::{Common, JsonHandler, PREFIX};
+use etch_transcode::{Common, JsonHandler, PREFIX, Uploads};
 use futures_util::FutureExt as _;
 use http::header::ORIGIN;
 use http::request::Parts;
@@ -26,6 +26,7 @@ use super::port::PortKind;
 use crate::calls::NetThreadState;
 use crate::console::{self, Console};
 use crate::http::{Pages, Settings, Site, TlsInfo, error, redirect, whole};
+use crate::memory::share_of_uploads;
 use crate::services;
 use crate::shared::Shared;
 
@@ -55,6 +56,7 @@ impl HttpApis {
                 gateway: Gateway::new(),
                 version: ETCD_VERSION,
                 max_message: limits.max_recv_message,
+                uploads: Uploads::new(share_of_uploads(config.memory_limit)),
             })
         });
         let memory = Arc::clone(&shared.memory);

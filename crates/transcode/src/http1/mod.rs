@@ -69,21 +69,39 @@ impl Http1Limits {
         body: PlainBody,
         respond: impl AsyncFnOnce(Bytes) -> Response<Bytes>,
     ) -> Response<PlainBody> {
-        let response = match self.read_whole(body).await {
+        let response = match self.read_whole(body, |data| data).await {
             Ok(body) => respond(body).await,
             Err(status) => refused(status),
         };
         response.map(whole)
     }
 
-    async fn read_whole(&self, body: PlainBody) -> Result<Bytes, StatusCode> {
+    /// Like [`Http1Limits::with_whole_body`], but discards the body as it arrives.
+    pub async fn without_body(
+        &self,
+        body: PlainBody,
+        respond: impl AsyncFnOnce() -> Response<Bytes>,
+    ) -> Response<PlainBody> {
+        let response = match self.read_whole(body, |_| Bytes::new()).await {
+            Ok(_) => respond().await,
+            Err(status) => refused(status),
+        };
+        response.map(whole)
+    }
+
+    /// Reads a body, and returns the parts of its chunks that `keep` returns.
+    async fn read_whole(
+        &self,
+        body: PlainBody,
+        keep: fn(Bytes) -> Bytes,
+    ) -> Result<Bytes, StatusCode> {
         if body.is_end_stream() {
             return Ok(Bytes::new());
         }
         if body.size_hint().lower() > self.body_bytes as u64 {
             return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }
-        let read = Limited::new(body, self.body_bytes).collect();
+        let read = Limited::new(body, self.body_bytes).map_frame(|f| f.map_data(keep)).collect();
         match tokio::time::timeout(self.body_time, read).await {
             Err(_) => Err(StatusCode::REQUEST_TIMEOUT),
             Ok(Err(error)) if error.is::<LengthLimitError>() => Err(StatusCode::PAYLOAD_TOO_LARGE),

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use etch_server::internal::{cleaned, host_name, pairs};
 use etch_transcode::page::whole;
-use etch_transcode::{Common, Http1Limits, JsonHandler, serve_http1};
+use etch_transcode::{Common, Http1Limits, JsonHandler, Uploads, serve_http1};
 use http::Response;
 use http::request::Parts;
 use http_body_util::BodyExt as _;
@@ -23,7 +23,7 @@ pub const TARGET: Target =
 
 static COMMON: LazyLock<Arc<Common>> = LazyLock::new(|| {
     let gateway = etch_transcode::json::Gateway::new();
-    Arc::new(Common { gateway, version: "0", max_message: 1 << 20 })
+    Arc::new(Common { gateway, version: "0", max_message: 1 << 20, uploads: Uploads::default() })
 });
 
 /// Returns the bytes that the server sends within 32 turns.
