@@ -68,7 +68,7 @@ func cgroupWrapper(dir string) []string {
 // Add moves a running server into the group.
 func (g *MemoryCgroup) Add(t testing.TB, s *Server) {
 	t.Helper()
-	g.set(t, "cgroup.procs", s.Cmd.Process.Pid)
+	setCgroup(t, g.dir, "cgroup.procs", s.Cmd.Process.Pid)
 }
 
 // oomKills returns the number of the group's processes that the kernel has killed for lack of memory.
