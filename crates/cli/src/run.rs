@@ -8,7 +8,7 @@ use crate::parse::{self, Selection, UsageError, find};
 use crate::redact;
 use crate::streams::{Streams, say};
 use crate::{complete, help, man};
-use etch_gotext::quote;
+use etch_gotext::{escape_controls_in_lines, quote};
 
 /// Runs the command that `words` select, and returns the exit status. `words` excludes the
 /// program's name.
@@ -111,7 +111,8 @@ fn call(
     Ok(match (program.check)(&matches).and_then(|()| run(&matches)) {
         Ok(()) => 0,
         Err(Failure { code, text, cause }) => {
-            let (text, cause) = (redact::assignments(&text), redact::assignments(&cause));
+            let [text, cause] =
+                [text, cause].map(|text| escape_controls_in_lines(&redact::assignments(&text)));
             if !text.is_empty() {
                 say(streams.err, &format!("Error: {text}\n"));
             }

@@ -136,6 +136,12 @@ impl Client {
         Ok(client)
     }
 
+    /// Whether the client has a token. A login gives none while authentication is off.
+    #[doc(hidden)]
+    pub fn has_token(&self) -> bool {
+        self.core.tokens.current().is_some()
+    }
+
     /// Ends the calls, streams and connections of the client and all its clones.
     pub fn close(&self) {
         self.core.close();

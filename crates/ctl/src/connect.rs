@@ -2,6 +2,7 @@
 //! starts here.
 
 use std::path::Path;
+use std::sync::Once;
 use std::time::Duration;
 
 use etch_cli::{Failure, Matches};
@@ -236,8 +237,19 @@ pub async fn connect(config: Config, limit: Duration) -> etch_client::Result<Cli
         Ok(Err(Error::Deadline { .. })) | Err(_) => {
             Err(unreachable(config).await.unwrap_or(Error::Deadline { sent: true }))
         }
-        Ok(connected) => connected,
+        Ok(connected) => connected.inspect(|client| {
+            if !config.username.is_empty() && !client.has_token() {
+                warn_of_unchecked_password();
+            }
+        }),
     }
+}
+
+/// Warns once that a login has had no effect. As in etcdctl, the warning is a log line.
+fn warn_of_unchecked_password() {
+    static WARNING: Once = Once::new();
+    let error = [("error", "etcdserver: authentication is not enabled")];
+    WARNING.call_once(|| crate::log::line("warn", "the password was not checked", &error));
 }
 
 /// Returns the connection error if no endpoint is reachable. A login that timed out does not show

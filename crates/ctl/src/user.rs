@@ -51,7 +51,7 @@ fn add_flags() -> Vec<Flag> {
         Flag::switch("no-password", "Create a user without password (CN based auth only)"),
         Flag::texts(
             "grant-prefix",
-            "Also create a role of the same name that reads and writes this prefix, and grant it. Can be repeated.",
+            "Also create a role of the same name that reads and writes this prefix, and grant it. The prefix must end with a separator, such as /. Can be repeated.",
         )
         .own(),
     ]
@@ -92,6 +92,13 @@ fn add(matches: &Matches) -> Result<(), Failure> {
     let prefixes = matches.list("grant-prefix");
     if prefixes.iter().any(|prefix| prefix.is_empty() || name == "root") {
         return Err(bad_args("--grant-prefix needs a prefix, and a user other than root"));
+    }
+    if let Some(prefix) = prefixes.iter().find(|prefix| prefix.ends_with(char::is_alphanumeric)) {
+        let [prefix, longer] = ["", "0"].map(|end| etch_gotext::quote(format!("{prefix}{end}")));
+        return Err(bad_args(format!(
+            "--grant-prefix {prefix} would also grant the keys below {longer}: end the prefix with a separator, such \
+             as /. To grant exactly this prefix, use `etchctl role grant-permission --prefix`"
+        )));
     }
     let ctl = Ctl::new(matches)?;
     // Refuse to reuse an existing role of this name, because it may grant more than the prefix.
@@ -172,6 +179,11 @@ fn new_password(matches: &Matches, name: &str) -> Result<String, Failure> {
     if !matches.is_on("interactive") {
         return password_of_stdin(matches);
     }
+    ask_twice(name)
+}
+
+/// Prompts for the new password of the user `name`, and for its confirmation.
+pub fn ask_twice(name: &str) -> Result<String, Failure> {
     let ask = |prompt: String| password::ask(&prompt).map_err(unanswered);
     let first = ask(format!("Password of {name}: "))?;
     if first.is_empty() {
@@ -208,7 +220,7 @@ fn get(matches: &Matches) -> Result<(), Failure> {
     if !matches.is_on("detail") {
         return ctl.display.user(name, &answer);
     }
-    print(format!("User: {name}\n").as_bytes())?;
+    print(format!("User: {}\n", etch_gotext::escape_controls(name)).as_bytes())?;
     for role in &answer.roles {
         print(b"\n")?;
         let answer = ctl.ask(async |client| client.role_get(role).await)?;

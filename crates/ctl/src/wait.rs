@@ -160,7 +160,7 @@ impl Wait {
                 let Failure { text, cause, .. } = failed.failure;
                 let why = if cause.is_empty() { text } else { cause };
                 for new in why.lines().filter(|line| !reported.lines().any(|old| old == *line)) {
-                    eprintln!("Waiting: {new}");
+                    eprintln!("Waiting: {}", etch_gotext::escape_controls_in_lines(new));
                 }
                 reported = why;
             }

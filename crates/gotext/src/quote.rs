@@ -17,7 +17,7 @@ pub fn quote(text: impl AsRef<[u8]>) -> String {
     out
 }
 
-fn quote_char(c: char, out: &mut String) {
+pub(crate) fn quote_char(c: char, out: &mut String) {
     match c {
         '"' => out.push_str("\\\""),
         '\\' => out.push_str("\\\\"),

@@ -133,11 +133,7 @@ pub fn must_exist(path: &Path) -> Result<(), Failure> {
 
 /// Formats a path as one word of a shell command that a message suggests.
 pub fn shell_word(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    if text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
-        return text.into_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
+    go::shell_word(&path.to_string_lossy())
 }
 
 /// Whether `path` is a directory. False if it does not exist.

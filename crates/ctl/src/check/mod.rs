@@ -62,7 +62,7 @@ async fn must_be_empty(ctl: &Ctl, prefix: &Bytes, quote: &str) -> Result<(), Fai
         return Ok(());
     }
     let quoted = go::quote(prefix);
-    let plain = String::from_utf8_lossy(prefix);
+    let plain = go::shell_word(&String::from_utf8_lossy(prefix));
     let delete = format!("{quote}etcdctl del --prefix {plain}{quote}");
     Err(invalid(format!("prefix {quoted} has keys. Delete with {delete} first")))
 }

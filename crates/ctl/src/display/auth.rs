@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use etch_cli::Failure;
 use etch_client::{KeySpan, PermissionType, pb};
-use etch_gotext::quote;
+use etch_gotext::{escape_controls, escape_controls_in_key, quote};
 use prost::{Message, Name};
 
 use super::{Display, fields};
@@ -19,7 +19,9 @@ impl Display {
         simple: &[u8],
     ) -> Result<(), Failure> {
         let as_fields = |out: &mut Vec<u8>| fields::header(out, header, self.hex);
-        self.message(answer, |out| out.extend_from_slice(simple), as_fields)
+        let lines: Vec<_> =
+            simple.split(|byte| *byte == b'\n').map(escape_controls_in_key).collect();
+        self.message(answer, |out| out.extend_from_slice(&lines.join(&b'\n')), as_fields)
     }
 
     /// Prints a role's permissions.
@@ -56,6 +58,7 @@ impl Display {
     pub fn user(&self, name: &str, answer: &pb::AuthUserGetResponse) -> Result<(), Failure> {
         self.without_fields(answer, |out| {
             let roles: String = answer.roles.iter().map(|role| format!(" {role}")).collect();
+            let (name, roles) = (escape_controls(name), escape_controls(&roles));
             let _ = writeln!(out, "User: {name}\nRoles:{roles}");
         })
     }
@@ -72,12 +75,12 @@ impl Display {
 
 fn names(names: &[String], out: &mut Vec<u8>) {
     names.iter().for_each(|name| {
-        let _ = writeln!(out, "{name}");
+        let _ = writeln!(out, "{}", escape_controls(name));
     });
 }
 
 fn role_simple(name: &str, answer: &pb::AuthRoleGetResponse, out: &mut Vec<u8>) {
-    let _ = writeln!(out, "Role {name}");
+    let _ = writeln!(out, "Role {}", escape_controls(name));
     // The role `root` has access to all keys without any explicit permission.
     let is_root = name == "root" && answer.perm.is_empty();
     for (heading, kind) in [("Read", PermissionType::Read), ("Write", PermissionType::Write)] {
@@ -94,16 +97,12 @@ fn role_simple(name: &str, answer: &pb::AuthRoleGetResponse, out: &mut Vec<u8>) 
 }
 
 fn span(key: &[u8], end: &[u8], out: &mut Vec<u8>) {
-    out.push(b'\t');
-    if end.is_empty() {
-        out.extend_from_slice(key);
-    } else {
-        out.extend_from_slice(&interval(key, end));
-        let prefix = KeySpan::prefix(key.to_vec());
-        if !key.is_empty() && prefix.range_end == end {
-            out.extend_from_slice(&[b" (prefix ", key, b")"].concat());
-        }
+    let mut text = if end.is_empty() { key.to_vec() } else { interval(key, end) };
+    if !key.is_empty() && KeySpan::prefix(key.to_vec()).range_end == end {
+        text.extend_from_slice(&[b" (prefix ", key, b")"].concat());
     }
+    out.push(b'\t');
+    out.extend_from_slice(&escape_controls_in_key(&text));
     out.push(b'\n');
 }
 

@@ -59,7 +59,9 @@ impl Display {
 
     /// Prints the member list.
     pub fn member_list(&self, answer: &pb::MemberListResponse) -> Result<(), Failure> {
-        let rows: Vec<Vec<String>> = answer.members.iter().map(member_row).collect();
+        let escaped =
+            |member| member_row(member).iter().map(|it| go::escape_controls(it)).collect();
+        let rows: Vec<Vec<String>> = answer.members.iter().map(escaped).collect();
         match self.format {
             Format::Simple => print(lines(&rows).as_bytes()),
             Format::Table => {

@@ -171,7 +171,8 @@ impl Display {
             }
             Format::Json => {
                 let json = serde_json::to_string(report);
-                json.map_err(|why| Failure::new(exit::ERROR, why.to_string()))? + "\n"
+                let json = json.map_err(|why| Failure::new(exit::ERROR, why.to_string()))?;
+                etch_gotext::escape_controls_in_json(&json) + "\n"
             }
             Format::Fields | Format::Protobuf => return Err(self.unsupported()),
         };

@@ -268,12 +268,18 @@ impl<'o> Object<'o> {
 
 /// Writes a JSON string. As in Go, the HTML characters `<`, `>` and `&` are escaped too.
 pub fn text(text: &str, out: &mut String) {
-    etch_gotext::json_string(text, true, |piece| out.push_str(piece));
+    string(text, true, out);
 }
 
 /// Writes a JSON string without HTML escapes.
 pub fn plain_text(text: &str, out: &mut String) {
-    etch_gotext::json_string(text, false, |piece| out.push_str(piece));
+    string(text, false, out);
+}
+
+fn string(text: &str, escapes_html: bool, out: &mut String) {
+    let mut json = String::new();
+    etch_gotext::json_string(text, escapes_html, |piece| json.push_str(piece));
+    out.push_str(&etch_gotext::escape_controls_in_json(&json));
 }
 
 /// Writes bytes as a base64 JSON string.

@@ -78,8 +78,8 @@ pub fn replace(matches: &Matches) -> Result<(), Failure> {
     urls::check_new(&urls)?;
     cluster.remove(old.id)?;
     cluster.add(&old.name, &urls, true).map_err(|failure| {
-        let name = &old.name;
-        let urls = urls.join(",");
+        let name = go::shell_word(&old.name);
+        let urls = go::shell_word(&urls.join(","));
         let advice = format!(
             "{name} was removed, but not added again: run `etchctl member add {name} --learner --peer-urls={urls}`"
         );
@@ -293,10 +293,17 @@ fn settings(name: &str, id: u64, answer: &pb::MemberAddResponse, urls: &str) -> 
     format!(
         "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\n\
          ETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
-        go::quote(name),
-        go::quote(cluster),
-        go::quote(urls)
+        shell_value(name),
+        shell_value(&cluster),
+        shell_value(urls)
     )
+}
+
+/// Quotes the value of a variable. It gets etcdctl's double quotes unless a shell would expand or
+/// misread something between them.
+fn shell_value(text: &str) -> String {
+    let is_active = |c| "$`!\\\"".contains(c) || go::is_control(c);
+    if text.contains(is_active) { go::shell_word(text) } else { format!("\"{text}\"") }
 }
 
 #[cfg(test)]

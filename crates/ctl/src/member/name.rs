@@ -58,7 +58,11 @@ fn listing(members: &[Member]) -> String {
 
 /// The name of a member, or its ID while it has none.
 pub fn label(member: &Member) -> String {
-    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
+    if member.name.is_empty() {
+        format!("{:x}", member.id)
+    } else {
+        go::escape_controls(&member.name)
+    }
 }
 
 #[cfg(test)]

@@ -213,8 +213,10 @@ pub fn voters_down(all: &[ProbedMember]) -> Option<String> {
     let down = |ProbedMember { member, answer }: &ProbedMember| {
         let why = answer.as_ref().err().filter(|_| !member.is_learner)?;
         let name = label(member);
+        let word =
+            etch_gotext::shell_word(if member.name.is_empty() { &name } else { &member.name });
         Some(format!(
-            "{name} is down ({why}): start it, or remove it first with `etchctl member remove {name}`"
+            "{name} is down ({why}): start it, or remove it first with `etchctl member remove {word}`"
         ))
     };
     let down: Vec<String> = all.iter().filter_map(down).collect();

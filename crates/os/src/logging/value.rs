@@ -11,29 +11,30 @@ pub trait Value {
     fn json(&self, out: &mut String);
 }
 
-/// Appends `text` as a quoted JSON string. As in zap, only quotes, backslashes and control
-/// characters are escaped.
+/// Appends `text` as a quoted JSON string. Only quotes, backslashes and control characters are
+/// escaped. Unlike in zap, that includes the control characters beyond ASCII.
 pub fn push_json_string(out: &mut String, text: &str) {
     out.push('"');
     let mut plain = 0;
-    for (at, byte) in text.bytes().enumerate() {
-        let escape: Option<&str> = match byte {
-            b'"' => Some("\\\""),
-            b'\\' => Some("\\\\"),
-            b'\n' => Some("\\n"),
-            b'\r' => Some("\\r"),
-            b'\t' => Some("\\t"),
-            0..0x20 => None,
+    for (at, c) in text.char_indices() {
+        let escape: Option<&str> = match c {
+            '"' => Some("\\\""),
+            '\\' => Some("\\\\"),
+            '\n' => Some("\\n"),
+            '\r' => Some("\\r"),
+            '\t' => Some("\\t"),
+            ' '..='\x7f' => continue,
+            _ if etch_gotext::is_control(c) => None,
             _ => continue,
         };
         out.push_str(&text[plain..at]);
         match escape {
             Some(escape) => out.push_str(escape),
             None => {
-                let _ = write!(out, "\\u{byte:04x}");
+                let _ = write!(out, "\\u{:04x}", u32::from(c));
             }
         }
-        plain = at + 1;
+        plain = at + c.len_utf8();
     }
     out.push_str(&text[plain..]);
     out.push('"');

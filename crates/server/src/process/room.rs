@@ -50,7 +50,10 @@ pub(crate) fn other_owner(config: &Config) -> Option<String> {
         let (path, owner) = above.find_map(|it| Some((it, fs::metadata(it).ok()?.uid())))?;
         let access = rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK);
         let remedy = match path.starts_with(root) {
-            true => format!("run `chown -R {user} {}`", root.display()),
+            true => format!(
+                "run `chown -R {user} {}`",
+                etch_gotext::shell_word(&root.to_string_lossy())
+            ),
             false => {
                 format!("create {} for that user, or choose another directory", root.display())
             }

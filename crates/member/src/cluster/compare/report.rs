@@ -109,11 +109,17 @@ fn describe(member: &Member, name: &RowName) -> (String, String) {
         RowName::Role(role) => (format!("role {role}"), replace()),
         RowName::RolesOf(user) => (
             format!("the roles of user {user}"),
-            format!("etchctl user delete {user}, then add the user and grant the roles again"),
+            format!(
+                "etchctl user delete {}, then add the user and grant the roles again",
+                etch_gotext::shell_word(user)
+            ),
         ),
         RowName::PermissionsOf(role) => (
             format!("the permissions of role {role}"),
-            format!("etchctl role delete {role}, then add the role and grant it again"),
+            format!(
+                "etchctl role delete {}, then add the role and grant it again",
+                etch_gotext::shell_word(role)
+            ),
         ),
         RowName::Lease(id) => {
             // A member that lacks the lease would keep the keys.
