@@ -3,7 +3,8 @@
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { createServer } from 'node:http';
+import { createServer, request } from 'node:http';
+import { connect } from 'node:net';
 import { createInterface } from 'node:readline';
 import { after, test } from 'node:test';
 import { newContext } from './page.js';
@@ -83,5 +84,45 @@ test('a page that --cors names gets access', async (t) => {
   for (const api of [member.client, proxy]) {
     assert.deepEqual(await attempt(member, SITE, api), EVERYTHING);
     assert.deepEqual(await attempt(member, `http://localhost:${port}`, api), NOTHING);
+  }
+});
+
+/**
+ * Starts a reverse proxy, and returns its URL.
+ * @param {import('node:test').TestContext} t
+ * @param {Server} member
+ * @param {boolean} keepsHost Otherwise the proxy sends the member's address as `Host`, as nginx does by default.
+ */
+async function startReverseProxy(t, member, keepsHost) {
+  const { host, hostname, port } = new URL(member.client);
+  const changed = keepsHost ? {} : { host };
+  const front = createServer((asked, response) => {
+    const options = { method: asked.method, headers: { ...asked.headers, ...changed } };
+    const forwarded = request(member.client + asked.url, options, (answer) => {
+      answer.pipe(response.writeHead(answer.statusCode ?? 502, answer.headers));
+    });
+    asked.pipe(forwarded.on('error', () => response.destroy()));
+  });
+  front.on('upgrade', (asked, socket) => {
+    const headers = Object.entries({ ...asked.headers, ...changed }).map(([name, value]) => `${name}: ${value}\r\n`);
+    const back = connect(Number(port), hostname).on('error', () => socket.destroy());
+    back.write(`GET ${asked.url} HTTP/1.1\r\n${headers.join('')}\r\n`);
+    socket.on('error', () => back.destroy());
+    socket.pipe(back).pipe(socket);
+  });
+  await once(front.listen(0, '127.0.0.1'), 'listening');
+  t.after(() => front.close().closeAllConnections());
+  return `http://127.0.0.1:${/** @type {import('node:net').AddressInfo} */ (front.address()).port}`;
+}
+
+test('only its own page gets access through a reverse proxy', async (t) => {
+  const member = await Server.start();
+  t.after(() => member.stop());
+  member.ctl('put', 'secret', 'hunter2');
+  for (const keepsHost of [true, false]) {
+    const front = await startReverseProxy(t, member, keepsHost);
+    // Chromium does not say from which site a WebSocket comes, so the member must compare the hosts.
+    assert.deepEqual(await attempt(member, `${front}/version`, front), { ...EVERYTHING, watches: keepsHost });
+    assert.deepEqual(await attempt(member, SITE, front), NOTHING);
   }
 });

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST,
-    ORIGIN,
+    ORIGIN, UPGRADE,
 };
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
@@ -77,24 +77,53 @@ pub enum Access {
 pub fn check_origin(head: &Parts, is_tls: bool, hosts: &Hosts) -> Access {
     let host = authority(head);
     if !is_tls && !hosts.has(host) {
-        return Access::WrongHost;
+        Access::WrongHost
+    } else if !head.headers.contains_key(ORIGIN) || is_same_origin(head) || has_own_origin(head) {
+        Access::Granted
+    } else {
+        Access::WrongOrigin
     }
-    let Some(origin) = head.headers.get(ORIGIN) else { return Access::Granted };
-    let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    match origin {
-        Some((_, from)) if from.eq_ignore_ascii_case(host) => Access::Granted,
-        _ => Access::WrongOrigin,
-    }
+}
+
+/// Whether the header `Origin` names the host that the request is for.
+fn has_own_origin(head: &Parts) -> bool {
+    let origin =
+        head.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok()?.split_once("://"));
+    origin.is_some_and(|(_, from)| from.eq_ignore_ascii_case(authority(head)))
+}
+
+/// Whether the browser says that the page has the origin of the requested URL, which holds even if a
+/// reverse proxy has rewritten `Host`. No page can set this header. A browser sends it only to
+/// `https://` and loopback URLs, which DNS rebinding cannot imitate.
+fn is_same_origin(head: &Parts) -> bool {
+    head.headers.get("sec-fetch-site").is_some_and(|site| site == "same-origin")
+}
+
+/// Whether the request opens a WebSocket for a page with TLS. Such a page can only use `wss://`, so the
+/// browser has checked the host name at a reverse proxy. Chromium sends no `Sec-Fetch-Site` for a WebSocket.
+fn is_secure_socket(head: &Parts) -> bool {
+    head.headers.contains_key(UPGRADE)
+        && head.headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https://"))
+}
+
+/// Whether no web site can own this host's name, because the public DNS does not have it. The
+/// services of Compose and Kubernetes have such names.
+fn is_private(host: &str) -> bool {
+    let name = host_name(host).trim_end_matches('.').to_ascii_lowercase();
+    name.rsplit_once('.').is_none_or(|(_, top)| matches!(top, "local" | "internal" | "svc"))
 }
 
 /// Whether a request comes from a page that is neither the server's own nor allowed by `cors`, the
 /// value of `--cors`. Some WebSocket libraries send the server's own address as the origin.
 pub fn is_foreign(head: &Parts, is_tls: bool, hosts: &Hosts, cors: &BTreeSet<String>) -> bool {
-    head.headers.get(ORIGIN).is_some_and(|origin| {
-        !cors.contains("*")
-            && !is_listed(cors, origin)
-            && check_origin(head, is_tls, hosts) != Access::Granted
-    })
+    let host = authority(head);
+    let is_own = || {
+        let has_own_host = is_tls || hosts.has(host) || is_private(host) || is_secure_socket(head);
+        is_same_origin(head) || (has_own_origin(head) && has_own_host)
+    };
+    head.headers
+        .get(ORIGIN)
+        .is_some_and(|origin| !cors.contains("*") && !is_listed(cors, origin) && !is_own())
 }
 
 /// The response to a [foreign](is_foreign) request while authentication is off.

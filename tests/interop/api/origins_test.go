@@ -17,11 +17,12 @@ import (
 const foreignPage = "https://news.example"
 
 // fromPage sends a request as a browser does for a page, and returns the status. An empty host stands for the address.
-func fromPage(t *testing.T, method, address, path, host, origin string) int {
+func fromPage(t *testing.T, method, address, path, host, origin string, fetchSite ...string) int {
 	t.Helper()
 	request := harness.OK[*http.Request](t)(http.NewRequestWithContext(harness.Timeout(), method, "http://"+address+path, strings.NewReader(`{"key":"YQ=="}`)))
 	request.Host = host
 	request.Header.Set("Content-Type", "text/plain")
+	request.Header["Sec-Fetch-Site"] = fetchSite
 	if origin != "" {
 		request.Header.Set("Origin", origin)
 	}
@@ -89,6 +90,40 @@ func TestForeignPagesNeedAuthentication(t *testing.T) {
 		harness.OK[*clientv3.AuthEnableResponse](t)(client.AuthEnable(harness.Timeout()))
 		pageGets(t, address, "", foreignPage, false)
 	})
+}
+
+func TestOwnPagesAndProgramsAreNotForeign(t *testing.T) {
+	t.Parallel()
+	withFronts(t, nil, func(t *testing.T, _ *harness.Server, address string) {
+		// A reverse proxy has replaced the header Host.
+		for site, want := range map[string]int{"same-origin": http.StatusOK, "same-site": http.StatusForbidden, "cross-site": http.StatusForbidden} {
+			if status := fromPage(t, "POST", address, "/v3/kv/put", "", "http://localhost:8080", site); status != want {
+				t.Errorf("%s: status %d", site, status)
+			}
+		}
+		for host, isRefused := range map[string]bool{
+			"etcd:2379": false, "etcd.shop.svc:2379": false, "etcd.shop.svc.cluster.local:2379": false, "host.docker.internal:2379": false,
+			"local.example:2379": true, "etcd.svc.example.:2379": true,
+		} {
+			pageGets(t, address, host, "http://"+host, isRefused)
+			pageGets(t, address, host, foreignPage, true)
+		}
+		// TLS ends at a reverse proxy. A WebSocket has no Sec-Fetch-Site.
+		socket, _, err := websocket.DefaultDialer.Dial("ws://"+address+"/v3/watch", http.Header{"Host": {"app.example"}, "Origin": {"https://app.example"}})
+		harness.Fine(t, err)
+		socket.Close()
+		pageGets(t, address, "app.example", foreignPage, true)
+	})
+}
+
+func TestForeignPagesCannotCreateACluster(t *testing.T) {
+	t.Parallel()
+	c := harness.NewAutoCluster(t, 1)
+	c.Launch(t, 0)
+	if status := fromPage(t, "POST", strings.TrimPrefix(c.Peers[0], "http://"), "/etch/init", "", foreignPage); status != http.StatusForbidden {
+		t.Errorf("status %d", status)
+	}
+	harness.ClusterPrints(t, c, 0, "Founded", "init", "--peer-url="+c.Peers[0])
 }
 
 func TestForeignPagesThatCorsAllows(t *testing.T) {

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use etch_member::cluster::routes::{LEASES, RENEWALS_PER_BATCH_MAX};
 use etch_rpc::PlainBody;
-use http::header::ALLOW;
+use http::header::{ALLOW, ORIGIN};
+use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 
@@ -12,6 +13,13 @@ use crate::http::error;
 /// The maximum size of a request body.
 const BODY_MAX: usize = 64 << 10;
 const _: () = assert!(RENEWALS_PER_BATCH_MAX * size_of::<i64>() <= BODY_MAX);
+
+/// Refuses the request of a web page, which could otherwise act as a member or as the operator. Only
+/// a browser sends `Origin` to this port. A `GET` changes nothing, and a page cannot read its response.
+pub(super) fn refuse_web_page(head: &Parts) -> Option<Response<Bytes>> {
+    (head.method != Method::GET && head.headers.contains_key(ORIGIN))
+        .then(|| error(StatusCode::FORBIDDEN, "the peer port serves no web pages"))
+}
 
 /// Returns the response with status 405. As in etcd, the paths of leases get no `Allow` header.
 pub(super) fn wrong_method(path: &str, right: &Method) -> Response<Bytes> {

@@ -16,16 +16,16 @@ use etch_rpc::{
 use etch_transcode::json::Gateway;
 use etch_transcode::{Common, JsonHandler, PREFIX, Uploads};
 use futures_util::FutureExt as _;
-use http::header::ORIGIN;
+use http::Response;
 use http::request::Parts;
-use http::{Response, StatusCode};
 
 use super::failover::{Dismissal, Failover};
 use super::peer;
+use super::peer_http::refuse_web_page;
 use super::port::PortKind;
 use crate::calls::NetThreadState;
 use crate::console::{self, Console};
-use crate::http::{Pages, Settings, Site, TlsInfo, error, redirect, whole};
+use crate::http::{Pages, Settings, Site, TlsInfo, redirect, whole};
 use crate::memory::share_of_uploads;
 use crate::services;
 use crate::shared::Shared;
@@ -175,11 +175,8 @@ impl HttpRouter {
         let NetHandler { net, apis, kind, secured, .. } = &self.handler;
         head.extensions.extend(secured.map(TlsInfo::into_extensions).unwrap_or_default());
         if *kind == PortKind::Peer {
-            // Only a browser sends `Origin` to this port. A page could write blindly, like a replica or a member.
-            if head.method != http::Method::GET && head.headers.contains_key(ORIGIN) {
-                return Ok(
-                    error(StatusCode::FORBIDDEN, "the peer port serves no web pages").map(whole)
-                );
+            if let Some(refused) = refuse_web_page(&head) {
+                return Ok(refused.map(whole));
             }
             return peer::respond(net, &self.peer, head, body).await;
         }

@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use super::accept::{self, Accepted, Listener, Slot};
 use super::connection::{Established, Opener, either};
 use super::failover::{Dismissal, Failover};
-use super::peer_http::read_body;
+use super::peer_http::{read_body, refuse_web_page};
 use super::port::PortKind;
 use super::{operator, peer};
 use crate::console;
@@ -165,6 +165,9 @@ impl Refuser {
         head: &Parts,
         body: PlainBody,
     ) -> Option<Response<Bytes>> {
+        if let Some(refused) = refuse_web_page(head) {
+            return Some(refused);
+        }
         let role = &self.waiting.role;
         let path = head.uri.path();
         if operator::has_page(path) {
