@@ -181,7 +181,7 @@ fn load(options: &Options, texts: &Texts<'_>, tell: &EventCallback) -> anyhow::R
             {
                 tell(Event::Warning(warning));
             }
-            let parsed = Revoked::parse(texts.of(list).text);
+            let parsed = Revoked::parse(texts.of(list).text, &trusted);
             revoked = Arc::new(parsed.map_err(|why| anyhow!("{list}: {why}"))?);
         }
         let revoked = Arc::clone(&revoked);

@@ -55,6 +55,11 @@ impl Trusted {
         self.of_subject(&anchor.subject).any(|trusted| trusted.public_key == anchor.public_key)
     }
 
+    /// Returns whether a trusted certificate has this subject.
+    pub(crate) fn has_subject(&self, subject: &[u8]) -> bool {
+        self.0.contains_key(subject)
+    }
+
     /// Returns whether a certificate of `other` is trusted here too, or was issued by a certificate
     /// that is trusted here.
     pub(crate) fn covers_any_of(&self, other: &Trusted, algorithms: Algorithms) -> bool {

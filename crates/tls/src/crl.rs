@@ -1,25 +1,32 @@
-//! Certificate revocation lists (CRLs), handled as in etcd: a certificate whose serial number is in
-//! the file is refused, whatever its issuer. As in etcd, the signature and expiry of a CRL are not
-//! checked; the file is trusted like the certificate files.
+//! Certificate revocation lists (CRLs). A serial number is unique only for its issuer (RFC 5280), so
+//! a list revokes the certificates that name the list's issuer. As in etcd, the signature and expiry
+//! of a CRL are not checked; the file is trusted like the certificate files.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
-use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use x509_parser::prelude::{CertificateRevocationList, FromDer};
 
-use crate::certificate::{X509Error, without_leading_zeros};
-use crate::leaf::serial;
+use crate::certificate::{Certificate, X509Error, without_leading_zeros};
+use crate::chain::{Purpose, Trusted};
+use crate::identity::provider;
 
-/// Revoked serial numbers.
+/// The revocation lists of a port.
 #[derive(Debug, Default)]
-pub(crate) struct Revoked(HashSet<Vec<u8>>);
+pub(crate) struct Revoked {
+    /// The revoked serial numbers without leading zeros, by the name of the list's issuer as DER.
+    serials: HashMap<Vec<u8>, HashSet<Vec<u8>>>,
+    /// The CAs of the port.
+    trusted: Arc<Trusted>,
+}
 
 impl Revoked {
     /// Parses one DER-encoded CRL, or one or more PEM-encoded CRLs.
-    pub(crate) fn parse(bytes: &[u8]) -> anyhow::Result<Revoked> {
-        let mut revoked = Revoked::default();
+    pub(crate) fn parse(bytes: &[u8], trusted: &Arc<Trusted>) -> anyhow::Result<Revoked> {
+        let mut revoked = Revoked { serials: HashMap::new(), trusted: Arc::clone(trusted) };
         let pem: Vec<_> = CertificateRevocationListDer::pem_slice_iter(bytes)
             .collect::<Result<_, _>>()
             .unwrap_or_default();
@@ -38,32 +45,50 @@ impl Revoked {
         if !rest.is_empty() {
             bail!("x509: malformed crl: trailing data");
         }
+        let serials = self.serials.entry(list.issuer().as_raw().to_vec()).or_default();
         for revoked in list.iter_revoked_certificates() {
-            self.0.insert(without_leading_zeros(revoked.raw_serial()).to_vec());
+            serials.insert(without_leading_zeros(revoked.raw_serial()).to_vec());
         }
         Ok(())
     }
 
-    /// Returns whether the list has this serial number, which must have no leading zeros.
-    pub(crate) fn has(&self, serial: &[u8]) -> bool {
-        self.0.contains(serial)
-    }
-
-    /// Fails if any certificate in the client's chain is revoked.
+    /// Fails if a certificate of the client's chain is revoked. The chain begins with the client's own
+    /// certificate.
+    ///
+    /// If the issuer of a list is unknown, its name may only be encoded in another way than in the
+    /// certificates. The client's own certificate is then compared by its number alone, as in etcd.
     pub(crate) fn check<'a>(
         &self,
-        chain: impl IntoIterator<Item = &'a [u8]>,
+        chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
+        now: UnixTime,
     ) -> Result<(), X509Error> {
-        if self.0.is_empty() {
+        if self.serials.is_empty() {
             return Ok(());
         }
-        for der in chain {
-            let serial = serial(der)?;
-            if self.has(&serial) {
-                let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+        let chain = chain.into_iter().map(|der| Certificate::parse(der));
+        let chain = chain.collect::<Result<Vec<_>, _>>()?;
+        for (issuer, serials) in &self.serials {
+            let mut listed = chain.iter().enumerate().filter(|(_, it)| serials.contains(it.serial));
+            let revoked = listed.find(|(place, cert)| match place {
+                0 => cert.issuer == issuer || !self.knows(issuer, &chain[1..], now),
+                _ => cert.issuer == issuer && self.knows(issuer, &chain[1..], now),
+            });
+            if let Some((_, cert)) = revoked {
+                let hex = cert.serial.iter().map(|byte| format!("{byte:02x}")).collect();
                 return Err(X509Error::Revoked(hex));
             }
         }
         Ok(())
+    }
+
+    /// Whether the CA with this name is in the CA file, or among the CAs that the client has `sent`. A
+    /// client can send any certificate, so such a CA counts only if a trusted CA vouches for it.
+    fn knows(&self, name: &[u8], sent: &[Certificate<'_>], now: UnixTime) -> bool {
+        let is_valid = |ca| {
+            let algorithms = provider(&[]).signature_verification_algorithms.all;
+            self.trusted.verify(ca, sent, Purpose::Client, now, algorithms).is_ok()
+        };
+        self.trusted.has_subject(name)
+            || sent.iter().find(|ca| ca.subject == name).is_some_and(is_valid)
     }
 }

@@ -33,7 +33,8 @@ pub fn verify(root: &[u8], chain: &[Vec<u8>], role: Role<'_>, now: Duration) -> 
     let (leaf, others) = chain.split_first().ok_or_else(|| anyhow!("no certificate"))?;
     let verdict = match role {
         Role::Client(crl) => {
-            let revoked = if crl.is_empty() { Revoked::default() } else { Revoked::parse(crl)? };
+            let revoked =
+                if crl.is_empty() { Revoked::default() } else { Revoked::parse(crl, &trusted)? };
             let clients =
                 Clients::new(trusted, false, revoked.into(), Allowed::default(), provider);
             clients.verify_client_cert(leaf, others, now).map(drop)

@@ -1,10 +1,10 @@
-//! Extracts the names, serial number and public key from a leaf certificate, without verifying it.
+//! Extracts the names and the public key from a leaf certificate, without verifying it.
 
 use std::net::IpAddr;
 
 use x509_parser::prelude::GeneralName;
 
-use crate::certificate::{Certificate, X509Error, decode, without_leading_zeros};
+use crate::certificate::{Certificate, X509Error, decode};
 
 /// The names in a certificate that access checks use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,11 +41,6 @@ impl Leaf {
 /// The public key in a certificate, as DER.
 pub fn public_key(der: &[u8]) -> anyhow::Result<Vec<u8>> {
     Ok(decode(der)?.public_key().raw.to_vec())
-}
-
-/// The serial number of a certificate, without leading zeros.
-pub(crate) fn serial(der: &[u8]) -> Result<Vec<u8>, X509Error> {
-    Ok(without_leading_zeros(decode(der)?.raw_serial()).to_vec())
 }
 
 fn address(bytes: &[u8]) -> Result<IpAddr, X509Error> {

@@ -7,10 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use futures_util::task::AtomicWaker;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
 
 use crate::crl::Revoked;
-use crate::leaf::serial;
 
 /// The certificate chains of an acceptor's open connections, and the list that they were checked against.
 #[derive(Debug, Default)]
@@ -26,7 +25,7 @@ struct State {
 /// The client certificates of one connection.
 #[derive(Debug, Default)]
 struct Chain {
-    serials: Vec<Vec<u8>>,
+    certificates: Vec<CertificateDer<'static>>,
     is_revoked: AtomicBool,
     /// The tasks that wait for the connection, by [`Direction`].
     wakers: [AtomicWaker; 2],
@@ -35,7 +34,7 @@ struct Chain {
 impl Chain {
     /// Makes the connection fail if `revoked` has one of its certificates. Returns whether that is new.
     fn apply(&self, revoked: &Revoked) -> bool {
-        let is_new = self.serials.iter().any(|serial| revoked.has(serial))
+        let is_new = revoked.check(&self.certificates, UnixTime::now()).is_err()
             && !self.is_revoked.swap(true, Ordering::AcqRel);
         if is_new {
             self.wakers.iter().for_each(AtomicWaker::wake);
@@ -51,8 +50,8 @@ impl OpenChains {
 
     /// Registers a connection with a verified chain, until the result is dropped.
     pub(crate) fn add(self: &Arc<Self>, chain: &[CertificateDer<'_>]) -> Revocable {
-        let serials = chain.iter().filter_map(|der| serial(der).ok()).collect();
-        let chain = Arc::new(Chain { serials, ..Chain::default() });
+        let certificates = chain.iter().map(|der| der.clone().into_owned()).collect();
+        let chain = Arc::new(Chain { certificates, ..Chain::default() });
         let mut state = self.state();
         // The list may have changed since the handshake began.
         chain.apply(&state.revoked);

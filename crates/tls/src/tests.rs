@@ -20,6 +20,7 @@ use super::*;
 mod bursts;
 mod certificates;
 mod members;
+mod revocation;
 mod rotation;
 
 /// A directory with a CA and the certificates that it has signed.
@@ -67,22 +68,7 @@ impl Files {
     }
 
     fn revoke(&self, serials: &[u64]) -> Vec<u8> {
-        let revoked = serials.iter().map(|serial| RevokedCertParams {
-            serial_number: SerialNumber::from(*serial),
-            revocation_time: date_time_ymd(2020, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        });
-        let list = CertificateRevocationListParams {
-            this_update: date_time_ymd(2020, 1, 1),
-            // The CRL is deliberately expired, because etcd does not check `next_update`.
-            next_update: date_time_ymd(2020, 2, 1),
-            crl_number: SerialNumber::from(1),
-            issuing_distribution_point: None,
-            revoked_certs: revoked.collect(),
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        list.signed_by(&self.authority).expect("signed").der().to_vec()
+        revocation_list(&self.authority, serials)
     }
 
     fn options(&self) -> Options {
@@ -114,6 +100,25 @@ impl Files {
             .with_client_auth_cert(vec![chain.expect("a certificate")], key.expect("a key"))
             .expect("an identity")
     }
+}
+
+fn revocation_list(issuer: &CertifiedIssuer<'static, KeyPair>, serials: &[u64]) -> Vec<u8> {
+    let revoked = serials.iter().map(|serial| RevokedCertParams {
+        serial_number: SerialNumber::from(*serial),
+        revocation_time: date_time_ymd(2020, 1, 1),
+        reason_code: None,
+        invalidity_date: None,
+    });
+    let list = CertificateRevocationListParams {
+        this_update: date_time_ymd(2020, 1, 1),
+        // The CRL is deliberately expired, because etcd does not check `next_update`.
+        next_update: date_time_ymd(2020, 2, 1),
+        crl_number: SerialNumber::from(1),
+        issuing_distribution_point: None,
+        revoked_certs: revoked.collect(),
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    list.signed_by(issuer).expect("signed").der().to_vec()
 }
 
 fn authority_params(name: &str) -> CertificateParams {

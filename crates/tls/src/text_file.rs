@@ -8,9 +8,12 @@ use anyhow::{anyhow, ensure};
 /// # Errors
 /// The file cannot be read, or has another encoding.
 pub fn read(path: &str) -> anyhow::Result<String> {
+    decode(path, crate::files::read(path)?)
+}
+
+fn decode(path: &str, bytes: Vec<u8>) -> anyhow::Result<String> {
     // Also reject NUL bytes, because UTF-16 without a byte order mark can pass as valid UTF-8.
-    let text =
-        String::from_utf8(crate::files::read(path)?).ok().filter(|text| !text.contains('\0'));
+    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     text.ok_or_else(|| anyhow!("{path} has another encoding; save it as UTF-8"))
 }
 
@@ -24,7 +27,15 @@ pub fn is_blank(c: char) -> bool {
 /// # Errors
 /// The file cannot be read, is not UTF-8, or has a second line of text.
 pub fn read_password(path: &str) -> anyhow::Result<String> {
-    let text = read(path)?;
+    parse_password(path, crate::files::read(path)?)
+}
+
+/// Like [`read_password`], for the contents of a file that has been read.
+///
+/// # Errors
+/// The contents are not UTF-8, or have a second line of text.
+pub fn parse_password(path: &str, bytes: Vec<u8>) -> anyhow::Result<String> {
+    let text = decode(path, bytes)?;
     let password = text.trim_matches(is_blank);
     ensure!(
         !password.contains(['\n', '\r']),

@@ -94,8 +94,8 @@ impl ClientCertVerifier for Clients {
         let sent = (end_entity, intermediates);
         let leaf = verify(&self.trusted, sent, Purpose::Client, now, &self.provider)?;
         self.allowed.check(&leaf)?;
-        let chain = std::iter::once(end_entity).chain(intermediates).map(AsRef::as_ref);
-        self.revoked.check(chain).map_err(refusal)?;
+        let chain = std::iter::once(end_entity).chain(intermediates);
+        self.revoked.check(chain, now).map_err(refusal)?;
         Ok(ClientCertVerified::assertion())
     }
 
