@@ -63,7 +63,7 @@ def ctl(*words):
 def start_member(n):
     flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--listen-client-urls={SCHEME}://{CLIENTS[n]}"]
     if SECURE:
-        flags += [f"--certs-dir={CERTS}/m{n}", f"--auto-join-password-file={CERTS}/m{n}/password"]
+        flags += [f"--certs-dir={CERTS}/m{n}", f"--auto-join-password-file={CERTS}/password"]
     if VIA_REPLICAS:
         flags += ["--replica-feed=any-peer"]
     flags += ["--auto-join", f"--initial-cluster={MEMBER_LIST}"]

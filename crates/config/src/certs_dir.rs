@@ -33,6 +33,13 @@ const REPLACED: [&str; 8] = [
 ];
 
 impl Config {
+    /// Whether a member's certificate may change the membership at the client ports. Such a
+    /// certificate can send raft messages anyway, unless a list that only the peer ports use revokes it.
+    pub fn trusts_member_certificates(&self) -> bool {
+        let list = &self.peer_tls.options.crl_file;
+        !self.certs_dir.is_empty() && (list.is_empty() || *list == self.client_tls.options.crl_file)
+    }
+
     /// Fills in the TLS settings from `--certs-dir`.
     pub(super) fn apply_certs_dir(&mut self) -> anyhow::Result<()> {
         if self.certs_dir.is_empty() {

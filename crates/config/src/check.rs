@@ -11,7 +11,7 @@ use crate::loaded::Loaded;
 use crate::note::{Note, NoteKind};
 use crate::parse::{ACTIONS, variable};
 use crate::start::Sources;
-use crate::{Config, Tls, Url, limits, table, tls, urls};
+use crate::{Config, Mode, Tls, Url, limits, table, tls, urls};
 
 /// What follows from a finding, from the mildest to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,6 +136,10 @@ impl Report {
         );
         let is_replica = !config.replica_of.is_empty();
         self.check_port("peer", &config.peer_tls, &config.listen_peer_urls, is_replica);
+        // Only a member with etcd's flags is certain to begin without authentication.
+        for why in config.unmet_demands(config.mode() != Mode::Manual) {
+            self.add(Consequence::NoCluster, why);
+        }
     }
 
     /// Checks that a port's URLs fit its TLS settings. With `has_other_use`, other connections use
@@ -266,7 +270,9 @@ mod tests {
             let Loaded::Complain(text, 1) = loaded else { panic!("{file}: {loaded:?}") };
             assert!(text.lines().any(|l| l.starts_with("error: ") && l.contains(error)), "{text}");
             let loaded = run_with_file(&[], file).0;
-            assert!(matches!(loaded, Loaded::Serve(c, _) if c.check_may_create_cluster().is_ok()));
+            assert!(
+                matches!(loaded, Loaded::Serve(c, _) if c.check_may_create_cluster(false).is_ok())
+            );
         }
     }
 

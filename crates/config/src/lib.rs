@@ -32,6 +32,7 @@ mod summary;
 mod table;
 pub mod tls;
 mod unapplied;
+mod unmet;
 mod unread;
 mod validate;
 pub mod yaml;
@@ -282,6 +283,10 @@ pub struct Config {
     pub given: BTreeSet<String>,
     /// The settings that were given but not applied.
     pub unapplied: Vec<Unapplied>,
+    /// The variable of Bitnami's image with which the operator has asked for root's password.
+    pub root_password_variable: Option<&'static str>,
+    /// Whether the setting of a password was joined to `name`, and has been removed from it.
+    pub name_had_password: bool,
     /// The command line as it may be shown: without passwords.
     pub command_line: Vec<String>,
 }
@@ -462,6 +467,8 @@ impl Default for Config {
             env_file: String::new(),
             given: BTreeSet::new(),
             unapplied: Vec::new(),
+            root_password_variable: None,
+            name_had_password: false,
             command_line: Vec::new(),
         }
     }

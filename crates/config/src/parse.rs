@@ -231,7 +231,7 @@ pub(super) fn without_secrets(args: &[String]) -> Vec<String> {
         shown.push(match value {
             _ if is_hidden => "***".to_owned(),
             Some(_) if secret => format!("{name}=***"),
-            _ => without_password(arg),
+            _ => etch_cli::redact::assignments(&without_password(arg)),
         });
         follows_secret = is_hidden || secret;
         hide_next = !hide_next && secret && value.is_none();

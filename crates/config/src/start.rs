@@ -233,6 +233,8 @@ impl Sources {
         let env = &self.env[..];
         let (mut config, read) = self.parse(notes)?;
         config.auto_join.imply_by_file();
+        config.remove_password_from_name();
+        config.find_root_password(env);
         if read.is_ok() {
             if self.file.is_some() {
                 config.find_hidden(&self.command_line, env, &self.env_file);

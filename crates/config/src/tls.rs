@@ -110,10 +110,7 @@ pub fn warn_of_checks(config: &Config, log: &Logger) {
         && client.client_cert_auth
         && client.trusted_ca_file.is_empty()
     {
-        log_warn!(
-            log,
-            "--client-cert-auth without --trusted-ca-file accepts certificates of every CA that the system trusts"
-        );
+        log_warn!(log, "--client-cert-auth without --trusted-ca-file refuses every client");
     }
 }
 

@@ -82,10 +82,12 @@ impl Unapplied {
 }
 
 impl Config {
-    /// Fails if a setting is not applied that a new cluster must not lack.
-    pub fn check_may_create_cluster(&self) -> anyhow::Result<()> {
+    /// Fails if a setting is not applied that a new cluster must not lack. `has_auth` says whether the
+    /// cluster would start with authentication on.
+    pub fn check_may_create_cluster(&self, has_auth: bool) -> anyhow::Result<()> {
         let needed = self.unapplied.iter().filter(|it| it.consequence >= Consequence::NoCluster);
-        let reasons: Vec<&str> = needed.map(|setting| setting.why.as_str()).collect();
+        let mut reasons: Vec<String> = needed.map(|setting| setting.why.clone()).collect();
+        reasons.extend(self.unmet_demands(has_auth));
         ensure!(
             reasons.is_empty(),
             "this member creates no new cluster until you correct or remove the settings that it ignores: {}",
@@ -222,7 +224,7 @@ mod tests {
         let (loaded, notes) = load(&[]);
         assert!(notes.iter().any(|note| note.text("setting") == name), "{name}: {notes:?}");
         match loaded {
-            Loaded::Serve(config, _) => assert!(config.check_may_create_cluster().is_err()),
+            Loaded::Serve(config, _) => assert!(config.check_may_create_cluster(false).is_err()),
             other => assert!(matches!(flag.if_unapplied, IfUnapplied::Refuse), "{name}: {other:?}"),
         }
         let checked = load(&["--check-config"]).0;
@@ -263,7 +265,7 @@ mod tests {
     #[test]
     fn archive_settings_without_a_url_fail_the_check_but_prevent_no_cluster() {
         let key = ("ETCD_ARCHIVE_KEY_FILE", "key");
-        config(&[], &[key]).check_may_create_cluster().expect("only a warning");
+        config(&[], &[key]).check_may_create_cluster(false).expect("only a warning");
         assert!(
             run(&[], &[key]).1.iter().any(|note| note.message.ends_with("without --archive-url"))
         );
@@ -291,7 +293,7 @@ mod tests {
             (&["--check-config"][..], "ETCD_MAX_WALS", true),
             (&["--check-config", "--name=a"], "--name", false),
         ] {
-            config(&args[1..], &env).check_may_create_cluster().expect("only a warning");
+            config(&args[1..], &env).check_may_create_cluster(false).expect("only a warning");
             assert!(run(&args[1..], &env).1.iter().any(|note| note.text("setting") == name));
             assert_eq!(matches!(run(args, &env).0, Loaded::Print(_)), is_valid, "{name}");
         }
@@ -306,6 +308,8 @@ mod tests {
             ("ETCD_AUTO_JOIN", ""),
             ("ETCD_USAGE_DEPTH", "4"),
         ];
-        config(&["--usage-depth=3"], &env).check_may_create_cluster().expect("all are applied");
+        config(&["--usage-depth=3"], &env)
+            .check_may_create_cluster(false)
+            .expect("all are applied");
     }
 }

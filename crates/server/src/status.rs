@@ -46,6 +46,8 @@ pub fn status(role: &Role, shared: Option<&Shared>) -> Status {
         },
         ..Status::default()
     };
+    status.checks.has_certs_dir = !process.config.certs_dir.is_empty();
+    status.checks.trusts_member_certificates = process.config.trusts_member_certificates();
     if let Role::AutoJoin(join) = role {
         join.complete(&mut status);
     }
@@ -68,8 +70,24 @@ fn member_checks(shared: &Shared) -> Checks {
         unreached_by: others().filter(|id| !transport.has_inbound_stream(*id)).collect(),
         has_auth: Some(member.auth.is_enabled()),
         has_users: member.auth.view().user_names().next().is_some(),
+        bad_settings: bad_settings(shared),
         vitals: Some(shared.vitals()),
         replicas: member.peers.links.replicas(),
         ..Checks::default()
     }
+}
+
+/// Describes the settings that do not protect the member as they seem to.
+fn bad_settings(shared: &Shared) -> Vec<String> {
+    let config = &shared.role.process().config;
+    let mut bad = config.unmet_demands(shared.member.auth.is_enabled());
+    // The error may quote keys and names from the file, and this page needs no login.
+    if shared.usage.budgets.is_file_invalid() == Some(true) {
+        bad.push(format!(
+            "the limits file {} cannot be used, so its limits are missing or outdated: the member's log and \
+             `etch --check-config` name the mistake",
+            config.limits_file
+        ));
+    }
+    bad
 }

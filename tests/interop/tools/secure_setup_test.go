@@ -55,7 +55,7 @@ func TestSecureSetupWarnsUntilAuthenticationIsOn(t *testing.T) {
 	t.Parallel()
 	s := newSecureSite(t)
 	s.prints("echo m1=https://10.0.0.11:2380 > members", "")
-	s.prints("etch --certs-dir certs/m1 --auto-join-file members --auto-join-password-file certs/m1/password"+secureMember+" &", "")
+	s.prints("etch --certs-dir certs/m1 --auto-join-file members --auto-join-password-file certs/password"+secureMember+" &", "")
 	const status = "etchctl cluster status" + onSecurePeerPort
 	s.awaits(status, "`etchctl cluster init` creates")
 

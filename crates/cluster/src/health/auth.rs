@@ -1,20 +1,26 @@
 //! Finds a cluster that is prepared for authentication, but has authentication off.
 
 use super::{Finding, Level};
-use crate::Survey;
+use crate::{Mode, ProbeResult, Survey};
 
 const HOW_TO_ENABLE: &str = "Add users for root and for your applications. Members with --auto-join need \
-    root's password in --auto-join-password-file. Then: etchctl auth enable";
+    --certs-dir, or root's password in --auto-join-password-file. Then: etchctl auth enable";
 
 impl Survey {
-    /// Returns `true` if a process has `--auto-join-password-file`. The operator then expects
-    /// authentication.
-    pub fn has_password_file(&self) -> bool {
-        self.checks().any(|checks| checks.has_password_file)
+    /// Names the setting of the members that shows that the operator expects authentication.
+    pub fn sign_of_auth(&self) -> Option<&'static str> {
+        let mut statuses = self.answers.values().filter_map(ProbeResult::status);
+        if self.checks().any(|checks| checks.has_password_file) {
+            Some("the members have a password file")
+        } else if statuses.any(|it| it.mode == Mode::AutoJoin && it.checks.has_certs_dir) {
+            Some("the members have --certs-dir")
+        } else {
+            None
+        }
     }
 
     /// Returns a warning if authentication is off, although the cluster has users or its members
-    /// have a password file.
+    /// are prepared for authentication.
     pub fn auth_warning(&self) -> Option<Finding> {
         // A member that is behind, such as a new learner, may not have applied `auth enable` yet.
         let reports = self.running().filter_map(|(_, status, member)| {
@@ -23,8 +29,8 @@ impl Survey {
         let (_, has_auth, has_users) = reports.max()?;
         let sign = if has_auth {
             return None;
-        } else if self.has_password_file() {
-            "the members have a password file"
+        } else if let Some(sign) = self.sign_of_auth() {
+            sign
         } else if has_users {
             "the cluster has users"
         } else {

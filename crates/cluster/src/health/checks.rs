@@ -47,6 +47,13 @@ pub struct Checks {
     pub has_users: bool,
     /// Whether the process has `--auto-join-password-file`.
     pub has_password_file: bool,
+    /// Whether the process has `--certs-dir`.
+    pub has_certs_dir: bool,
+    /// Whether the client ports let a member's certificate change the membership.
+    pub trusts_member_certificates: bool,
+    /// The settings that do not protect the member as they seem to, each with its remedy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub bad_settings: Vec<String>,
     /// The member's statistics. `None` while the member is not running.
     pub vitals: Option<Vitals>,
     /// The read replicas that follow this process, directly or through other replicas. A replica

@@ -45,6 +45,9 @@ pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
                 integrity(view, status, data, out);
             }
             client_port(&status.checks, out);
+            for why in &status.checks.bad_settings {
+                out.problem(why);
+            }
             self_repair(view, status, out);
             recent_repairs(&status.checks, view.evidence.now_ms / 1000, out);
         }

@@ -23,7 +23,7 @@ pub(crate) static AUTO_JOIN: &[Flag] = &[
     own(
         "auto-join-password-file",
         Text(|c| &mut c.auto_join.password_file),
-        "A file with the password of the user root. If authentication is on, a member needs this password to join the cluster.",
+        "A file with the password of the user root. If authentication is on, a member needs this password to join the cluster, unless all members run etch 0.9 or newer with --certs-dir.",
     ),
     own(
         "auto-join-cert",

@@ -2,7 +2,7 @@
 //! and password files.
 
 pub(crate) mod flags;
-mod place;
+pub(crate) mod place;
 
 use anyhow::{anyhow, bail};
 use etch_auto_join_types::{Entry, List};
@@ -81,6 +81,22 @@ impl Config {
             bail!("--auto-join-password-file: {path} is empty");
         }
         Ok(Some(password))
+    }
+
+    /// Whether the membership calls identify this member only by the certificate that it also shows
+    /// to the peer ports.
+    pub fn joins_by_peer_certificate(&self) -> bool {
+        let AutoJoin { password_file, cert, .. } = &self.auto_join;
+        password_file.is_empty() && !cert.is_empty() && cert == self.peer_identity().0
+    }
+
+    /// The paths of the certificate and the key for connections to the peer ports.
+    fn peer_identity(&self) -> (&String, &String) {
+        let peer = &self.peer_tls.options;
+        match peer.client_cert_file.is_empty() {
+            true => (&peer.cert_file, &peer.key_file),
+            false => (&peer.client_cert_file, &peer.client_key_file),
+        }
     }
 
     /// Warns of white space and quotes in the member list that are probably unintended.
@@ -186,15 +202,13 @@ impl Config {
     }
 
     fn default_to_peer_certificates(&mut self) {
+        if self.auto_join.cert.is_empty() {
+            let (cert, key) = self.peer_identity();
+            (self.auto_join.cert, self.auto_join.key) = (cert.clone(), key.clone());
+        }
         let flags = &mut self.auto_join;
         let peer = &self.peer_tls.options;
         let client = &self.client_tls;
-        if flags.cert.is_empty() {
-            (flags.cert, flags.key) = match peer.client_cert_file.is_empty() {
-                true => (peer.cert_file.clone(), peer.key_file.clone()),
-                false => (peer.client_cert_file.clone(), peer.client_key_file.clone()),
-            };
-        }
         // No CA can verify a self-signed certificate.
         if flags.cacert.is_empty() && !client.is_self_signed() {
             let side = if peer.trusted_ca_file.is_empty() { &client.options } else { peer };

@@ -236,7 +236,7 @@ pub(super) fn is_wildcard(host: &str) -> bool {
 }
 
 /// Whether only this machine can reach the URL.
-fn is_local_only(url: &Url) -> bool {
+pub(crate) fn is_local_only(url: &Url) -> bool {
     let is_loopback = |host| parse_ip(host).is_some_and(|ip| ip.is_loopback());
     host_of(url).is_none_or(|host| host == "localhost" || is_loopback(host))
 }

@@ -61,8 +61,8 @@ fn compare(
     match wanted.query.enables_auth.then(has_auth) {
         None | Some(Some(true)) => Ok(()),
         Some(Some(false)) => Err(Attempt::permanent(wanted.mismatch(
-            "its authentication is off. Give all members --auto-join-password-file, add the user root with that \
-             password, and run `etchctl auth enable`",
+            "its authentication is off. Add the user root, give all members --certs-dir or root's password in \
+             --auto-join-password-file, and run `etchctl auth enable`",
         ))),
         Some(None) => Err(Attempt::temporary(
             wanted.mismatch("no member tells whether its authentication is on"),

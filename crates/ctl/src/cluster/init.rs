@@ -90,9 +90,12 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
             wait = wait.quiet_for(NORMAL_START);
             print_founded(&peers, wait, listed)?;
             if has_default_auth {
-                print_line(
-                    "Authentication is on. The password of root is in the members' password file.",
-                )?;
+                print_line(match listed.first() {
+                    Some(founder) if takes_password(&survey, founder) => "Authentication is on.",
+                    _ => {
+                        "Authentication is on. The password of root is in the members' password file."
+                    }
+                })?;
             }
         }
     }
@@ -124,7 +127,7 @@ fn create(
     let is_restored = snapshot.is_some() || query.moment.is_some();
     let may_add_auth = !is_restored && !peers.parts.matches.is_given("enable-auth");
     let mut unanswered = 0;
-    let mut password: Option<String> = None;
+    let mut password = auth::password_of_file(&peers.parts.matches)?;
     wait.retry(|| {
         let survey = peers.survey()?;
         let founder = match founder(&survey) {
@@ -137,15 +140,20 @@ fn create(
             Err(CreateError::Refused(why)) => return Err(Attempt::permanent(not_founded(why))),
         };
         check_record(record).map_err(|why| Attempt::permanent(not_founded(why.to_string())))?;
-        let has_default_auth = may_add_auth && survey.has_password_file();
+        let has_default_auth = may_add_auth && survey.sign_of_auth().is_some();
         let enables_auth = query.enables_auth || has_default_auth;
+        if enables_auth && password.is_none() && takes_password(&survey, founder) {
+            password = Some(auth::new_root_password(&peers.parts).map_err(Attempt::permanent)?);
+        }
         let path = InitQuery { enables_auth, ..query.clone() }.path();
         let post = |password: Option<&str>| {
             peers.post(&founder.url, request(&path, password), Upload::new(snapshot.cloned()))
         };
         let mut answer = post(password.as_deref());
-        // Root's password is sent only if the member asks for it.
-        if answer.as_ref().is_ok_and(|answer| answer.status == StatusCode::UNAUTHORIZED) {
+        // Otherwise root's password is sent only if the member asks for it.
+        if password.is_none()
+            && answer.as_ref().is_ok_and(|answer| answer.status == StatusCode::UNAUTHORIZED)
+        {
             password = auth::root_password(&peers.parts).map_err(Attempt::permanent)?;
             if password.is_some() {
                 answer = post(password.as_deref());
@@ -165,6 +173,12 @@ fn create(
             }
         }
     })
+}
+
+/// Whether the member that creates the cluster takes root's password from the operator.
+fn takes_password(survey: &Survey, founder: &Entry) -> bool {
+    let checks = survey.status(&founder.url).map(|status| &status.checks);
+    checks.is_some_and(|checks| checks.trusts_member_certificates && !checks.has_password_file)
 }
 
 fn request(path: &str, password: Option<&str>) -> http::request::Builder {
@@ -268,7 +282,7 @@ fn print_founded(peers: &Peers, wait: Wait, listed: &[Entry]) -> Result<(), Fail
             survey.answers.get(url).and_then(ProbeResult::table).map(|(cluster, _)| cluster);
         cluster.map(|cluster| (cluster, survey)).ok_or_else(|| Attempt::temporary(starts()))
     })?;
-    print_line(&format!("Founded cluster {cluster:x} on {name}."))?;
+    super::say(&format!("Founded cluster {cluster:x} on {name}."))?;
     copies::print_restored(&survey)
 }
 

@@ -13,7 +13,7 @@ mod shrink;
 mod status;
 mod votes;
 
-use etch_cli::{Args, Command, Flag};
+use etch_cli::{Args, Command, Failure, Flag};
 
 use crate::{groups, wait};
 
@@ -35,7 +35,8 @@ pub fn command() -> Command {
                 Flag::uint32("timeline", 0, "the timeline of --from-archive, if the archive has several histories"),
                 Flag::switch("empty", "start without data, although the members' archive has some or cannot be read; the cluster uploads nothing beside that data"),
                 Flag::switch("confirm-move", "confirm that the restored cluster replaces members at other addresses, and may write to their archive"),
-                Flag::switch("enable-auth", "start with authentication on; root gets the password in the first member's --auto-join-password-file (default: on for an empty cluster whose members have that file)"),
+                Flag::switch("enable-auth", "start with authentication on, and set root's password (default: on for an empty cluster whose members have --certs-dir or a password file)"),
+                Flag::text("password-file", "", "file with root's password, or - for standard input; members with --auto-join-password-file need none"),
                 Flag::text("unless-exists", "", "create no cluster if this file exists; the file records that there was a cluster before"),
                 timeout.clone(),
             ]),
@@ -73,12 +74,19 @@ pub fn command() -> Command {
         ])
 }
 
+/// Prints a line that has the names of members.
+fn say(text: &str) -> Result<(), Failure> {
+    etch_cli::print_line(&etch_gotext::escape_controls_in_lines(text))
+}
+
 const INIT: &str = "Creates the cluster of the members that run with --auto-join, and waits until all of them vote.
 It first waits until every listed member answers that it is empty. The first member in the list then creates the cluster.
 A restore from the archive may take longer than --wait-timeout, as long as it makes progress.
 A restore warns if a running read replica or the archive is newer than the restored data, or cannot be compared with it.
 
-An empty cluster starts with authentication on if the members have root's password, unless you give --enable-auth=false.
+An empty cluster starts with authentication on if the members have --certs-dir or a password file, unless you give
+--enable-auth=false. Root gets the password in the first member's --auto-join-password-file. If that member has no such
+file, the command takes the password from --password-file, from --user root, or from the terminal.
 A restored cluster keeps the users and passwords of the backup, unless you give --enable-auth.
 
 If a cluster exists already, nothing is changed. The exit status is then 0 only if the members are one cluster with a

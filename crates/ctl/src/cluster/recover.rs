@@ -9,6 +9,7 @@ use etch_cluster::{
     Entry, MemberStatus, Plan, ProbeResult, RECOVER_PATH, ReasonKind, RecoverRequest, Status,
     Survey, enumerate, plan_recovery,
 };
+use etch_gotext::escape_controls_in_lines;
 use etch_raft_transport::BoxError;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt as _, Full};
@@ -34,7 +35,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     print(survivors(&survey, plan.as_ref().ok(), copies.rows(chosen)).as_bytes())?;
     let plan = plan.map_err(|why| unchanged(why.to_string()))?;
     let name = survey.name(&plan.url);
-    print(consequences(&survey, &plan).as_bytes())?;
+    print(escape_controls_in_lines(&consequences(&survey, &plan)).as_bytes())?;
     for advice in chosen.iter().flat_map(|chosen| copies.recovery_advice(name, chosen)) {
         print(wrap(&advice).as_bytes())?;
     }
@@ -42,12 +43,12 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     send(&peers, &plan, name)?;
     let wait = Wait::always(matches);
     wait.retry(|| check_recovered(&peers.survey()?, &plan))?;
-    print_line(&format!("Recovered the cluster on {name}."))?;
+    super::say(&format!("Recovered the cluster on {name}."))?;
     let silent = survey.silent();
     let answering = survey.list.entries().iter().filter(|e| !silent.contains(&e.name.as_str()));
     votes::wait(&peers, wait, &plan.url, &answering.cloned().collect::<Vec<Entry>>())?;
     let rejoins =
-        |name| print_line(&format!("{name} joins by itself when it starts with --auto-join."));
+        |name| super::say(&format!("{name} joins by itself when it starts with --auto-join."));
     silent.into_iter().try_for_each(rejoins)
 }
 
@@ -124,7 +125,8 @@ fn confirm(code: &str, plan: &Plan, name: &str) -> Result<(), Failure> {
         return Ok(());
     }
     if code.is_empty() && stdin().is_terminal() {
-        print(format!("Recover the cluster on {name}? Type yes to continue: ").as_bytes())?;
+        let question = format!("Recover the cluster on {name}? Type yes to continue: ");
+        print(escape_controls_in_lines(&question).as_bytes())?;
         let mut line = String::new();
         let is_yes = etch_cli::stdio::stdin().read_line(&mut line).is_ok() && line.trim() == "yes";
         return if is_yes { Ok(()) } else { Err(unchanged("the answer was not yes")) };

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{anyhow, bail};
-use etch_cli::{Failure, print_line};
+use etch_cli::Failure;
 use etch_cluster::{Entry, MemberStatus, ProbeResult, State, Survey};
 
 use super::peers::Peers;
@@ -22,7 +22,7 @@ pub fn wait(peers: &Peers, wait: Wait, founder: &str, wanted: &[Entry]) -> Resul
         for Entry { name, url } in wanted {
             match check_vote(&survey, table, url) {
                 Ok(()) if printed.insert(name) => {
-                    print_line(&format!("{name} votes.")).map_err(Attempt::permanent)?;
+                    super::say(&format!("{name} votes.")).map_err(Attempt::permanent)?;
                 }
                 Ok(()) => {}
                 Err(why) => reasons.push(format!("{name}: {why}")),

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
 use etch_client::{Client, Error, Route};
-use etch_cluster::{Added, CallError, Roster, Row};
+use etch_cluster::{Added, CallError, ProbeResult, Roster, Row};
 use etch_config::{Config, Url};
 use etch_os::logging::Logger;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use super::Credentials;
 use super::failure::{explain, is_of_one_member, is_wrong_password, slow_login};
+use super::{Credentials, probe};
 use crate::join::ask;
 
 /// The shortest timeout for connecting and logging in.
@@ -122,13 +122,19 @@ impl Calls {
 
     /// Tests on new connections whether each of the voters `via` would accept this process's
     /// membership RPCs. It changes nothing.
-    pub async fn test(&self, via: &[Row], has_auth: bool) -> Result<(), CallError> {
+    pub async fn test(
+        &self,
+        peers: &etch_raft_transport::Client,
+        via: &[Row],
+        has_auth: bool,
+    ) -> Result<(), CallError> {
         self.credentials.check().await.map_err(|e| CallError::Denied(e.to_string()))?;
         self.cache().refused = None;
         for voter in self.in_order(via) {
+            let needs_root = has_auth && !self.is_trusted_by(peers, voter).await?;
             let asked = async {
                 let client = self.connect(voter).await?;
-                match has_auth {
+                match needs_root {
                     // `RoleList` needs the root role, as a membership change does.
                     true => client.role_list().await.map(|answer| answer.header),
                     false => client.member_list().await.map(|answer| answer.header),
@@ -145,6 +151,25 @@ impl Calls {
             }
         }
         Ok(())
+    }
+
+    /// Whether `voter` lets this process change the membership without a user. The peer port of such a
+    /// voter accepts only a member's certificate, so its answer also shows that this process has one.
+    async fn is_trusted_by(
+        &self,
+        peers: &etch_raft_transport::Client,
+        voter: &Row,
+    ) -> Result<bool, CallError> {
+        if !self.config.joins_by_peer_certificate() {
+            return Ok(false);
+        }
+        let answers = probe(peers, &voter.peer_urls, &self.config).await;
+        match answers.iter().find(|answer| !matches!(answer, ProbeResult::Silent(_))) {
+            Some(answer) => {
+                Ok(answer.status().is_some_and(|it| it.checks.trusts_member_certificates))
+            }
+            None => Err(CallError::Other(format!("cannot reach the peer port of {}", voter.name))),
+        }
     }
 
     /// Whether the last credential test has failed because of a wrong password.

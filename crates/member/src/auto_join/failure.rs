@@ -22,7 +22,8 @@ pub(super) fn explain(error: &Error, name: &str, flags: &AutoJoin) -> CallError 
         )),
         (Some(EtcdError::PermissionDenied | EtcdError::UserNotFound), _) => Denied(format!(
             "the name in the certificate {} is not a user with the role root: give another with \
-             --auto-join-cert, or {PASSWORD}",
+             --auto-join-cert, or {PASSWORD}. A member's certificate is enough only if all members run \
+             etch 0.9 or newer with --certs-dir",
             flags.cert
         )),
         (_, Some((why, faults)))

@@ -202,7 +202,7 @@ async fn find(
         }
         return running::join(config, &initial, peers, names, log).await;
     }
-    config.check_may_create_cluster()?;
+    config.check_may_create_cluster(false)?;
     let advertised = &config.initial_advertise_peer_urls;
     resolver(names, log).check_advertised(&initial, &config.name, advertised).await?;
     initial.check_urls_differ("initial")?;

@@ -10,6 +10,7 @@ use etch_os::log_warn;
 use etch_raft_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_state::auth::{AuthInfo, SimpleTokens};
+use etch_tls::certs_dir::MEMBER_NAME;
 
 use super::NetThreadState;
 use super::metadata::Metadata;
@@ -72,6 +73,19 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(3);
 /// unknown afterwards is invalid: it may be from before a restore, whose log had higher indexes.
 pub async fn catch_up(net: &NetThreadState) {
     let _ = tokio::time::timeout(CATCH_UP_MAX, net.member.linearize_across_elections()).await;
+}
+
+/// Requires the permission to change the membership, which the role `root` and a member's certificate
+/// have. The log entry of such a change names no user, so apply is the same as in etcd.
+pub fn require_membership_admin(
+    net: &NetThreadState,
+    call: &CallInfo,
+    claim: &Claim,
+) -> Result<(), Error> {
+    let is_member = net.shared.role.process().config.trusts_member_certificates()
+        && Metadata::of(call).token.is_none()
+        && common_name_of(call).as_deref() == Some(MEMBER_NAME);
+    if is_member { Ok(()) } else { net.frontend().require_admin(claim) }
 }
 
 fn identify(net: &NetThreadState, call: &CallInfo) -> Result<Option<AuthInfo>, Error> {

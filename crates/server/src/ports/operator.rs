@@ -117,15 +117,6 @@ async fn init(join: &JoinState, head: &Parts, mut body: PlainBody) -> Result<(),
     let bad = |why: String| (StatusCode::BAD_REQUEST, CommandError::from(why));
     let query = InitQuery::parse(head.uri.query().unwrap_or_default())
         .map_err(|why| bad(why.to_string()))?;
-    let root_password = match query.enables_auth {
-        false => None,
-        true => {
-            Some(join.credentials.password().await.map_err(|e| bad(e.to_string()))?.ok_or_else(|| {
-                bad("--enable-auth needs root's password in the members' --auto-join-password-file"
-                    .into())
-            })?)
-        }
-    };
     let moment = query.moment.clone();
     #[cfg(feature = "archive")]
     let moment = moment
@@ -143,14 +134,15 @@ async fn init(join: &JoinState, head: &Parts, mut body: PlainBody) -> Result<(),
         return Err((StatusCode::CONFLICT, CommandError { why, is_temporary }));
     }
     // The lock of the upload lets only one request at a time try a password.
-    if join.process.tls.may_admit_users()
-        && let Err(refusal) = check_init_password(join, head).await
-    {
-        drop(upload);
-        // A client that is still sending its snapshot could miss the response.
-        while let Ok(Some(Ok(_))) = tokio::time::timeout(UPLOAD_TIMEOUT, body.frame()).await {}
-        return Err(refusal);
-    }
+    let root_password = match password_of_init(join, head, query.enables_auth).await {
+        Ok(password) => password,
+        Err(refusal) => {
+            drop(upload);
+            // A client that is still sending its snapshot could miss the response.
+            while let Ok(Some(Ok(_))) = tokio::time::timeout(UPLOAD_TIMEOUT, body.frame()).await {}
+            return Err(refusal);
+        }
+    };
     let data = match moment {
         #[cfg(feature = "archive")]
         Some(moment) => InitialData::Archive(moment, query.timeline, upload),
@@ -173,25 +165,52 @@ async fn init(join: &JoinState, head: &Parts, mut body: PlainBody) -> Result<(),
     founded.map_err(|why| (StatusCode::CONFLICT, why))
 }
 
-/// Checks that the request has root's password. An empty member has no users, so it compares the
-/// password with its password file.
-async fn check_init_password(join: &JoinState, head: &Parts) -> Result<(), Refusal> {
-    let refusal = |status, why: &str| (status, format!("{MAY_BE_A_USER}: {why}").into());
-    let known = join.credentials.password().await;
-    let known = known.map_err(|why| refusal(StatusCode::CONFLICT, &why.to_string()))?;
-    let Some(known) = known else {
-        let why = "set that flag to the common names of the members' certificates";
-        return Err(refusal(StatusCode::CONFLICT, why));
-    };
-    let given =
-        head.headers.get(PASSWORD_HEADER).and_then(|text| BASE64_STANDARD.decode(text).ok());
-    let given = given.unwrap_or_default();
-    tokio::time::sleep(PASSWORD_PAUSE).await;
-    if verify_slices_are_equal(known.as_bytes(), given.trim_ascii()).is_ok() {
-        return Ok(());
+/// Checks the password in a request to create the cluster. Returns the password that root gets, if
+/// the request `enables_auth`.
+///
+/// An empty member has no users, so it compares the password with its password file. Without that
+/// file, the request chooses the password, provided that the members can join without it.
+async fn password_of_init(
+    join: &JoinState,
+    head: &Parts,
+    enables_auth: bool,
+) -> Result<Option<String>, Refusal> {
+    let bad = |why: &str| (StatusCode::BAD_REQUEST, CommandError::from(why.to_owned()));
+    let given = head.headers.get(PASSWORD_HEADER).map(|text| {
+        let text = BASE64_STANDARD.decode(text).ok().and_then(|it| String::from_utf8(it).ok());
+        text.filter(|text| !text.is_empty())
+            .ok_or_else(|| bad("root's password is empty or not UTF-8"))
+    });
+    let given = given.transpose()?;
+    let may_be_user = join.process.tls.may_admit_users();
+    if !enables_auth && !may_be_user && given.is_none() {
+        return Ok(None);
     }
-    let why = "give --user root with the password in the member's --auto-join-password-file";
-    Err(refusal(StatusCode::UNAUTHORIZED, why))
+    let known = join.credentials.password().await.map_err(|why| bad(&why.to_string()))?;
+    let Some(known) = known else {
+        return match given {
+            _ if may_be_user => {
+                let why = "set that flag to the common names of the members' certificates";
+                Err((StatusCode::CONFLICT, format!("{MAY_BE_A_USER}: {why}").into()))
+            }
+            _ if !enables_auth => Err(bad("the password has no effect without --enable-auth")),
+            Some(given) if join.process.config.trusts_member_certificates() => Ok(Some(given)),
+            _ => Err(bad(
+                "--enable-auth needs root's password in the members' --auto-join-password-file",
+            )),
+        };
+    };
+    if may_be_user || given.is_some() {
+        let given = given.unwrap_or_default();
+        tokio::time::sleep(PASSWORD_PAUSE).await;
+        if verify_slices_are_equal(known.as_bytes(), given.trim_ascii().as_bytes()).is_err() {
+            let cause = if may_be_user { MAY_BE_A_USER } else { "the password is wrong" };
+            let why =
+                "give --user root with the password in the member's --auto-join-password-file";
+            return Err((StatusCode::UNAUTHORIZED, format!("{cause}: {why}").into()));
+        }
+    }
+    Ok(enables_auth.then_some(known))
 }
 
 /// Reads the SHA-256 at the end of a snapshot file. The restore verifies it later.

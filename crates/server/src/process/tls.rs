@@ -121,6 +121,10 @@ fn use_self_signed(
     let made = self_signed(&dir, hosts, config.self_signed_cert_validity)
         .map_err(|why| anyhow!("failed to get {name} self-signed certs: {why}"))?;
     made.apply_to(options);
+    if options.client_cert_auth && options.trusted_ca_file.is_empty() {
+        // An empty path would stand for the system's CAs. This certificate admits nobody.
+        options.trusted_ca_file.clone_from(&options.cert_file);
+    }
     if let Some(end) = made.made_until {
         log_warn!(log, "automatically generate certificates", "certificate-validity-bound-not-after" => end);
         log_info!(log, "created cert file", "path" => options.cert_file);

@@ -83,6 +83,7 @@ pub async fn list(
 pub async fn add(
     net: &Rc<NetThreadState>,
     claim: &Claim,
+    info: &CallInfo,
     message: &Bytes,
 ) -> Result<Bytes, Status> {
     let request: pb::MemberAddRequest = decode(message)?;
@@ -91,7 +92,7 @@ pub async fn add(
         Err(_) if is_listed_among_etchs(net, &request.peer_ur_ls).await => request.peer_ur_ls,
         parsed => parsed?,
     };
-    net.frontend().require_admin(claim)?;
+    claim::require_membership_admin(net, info, claim)?;
     let mut member = net.member.members().newcomer(&peer_urls, unix_ms() / 1000);
     member.is_learner = request.is_learner;
     admit(net, |admission| admission.check_add(&member))
@@ -135,10 +136,11 @@ fn admit<T>(net: &NetThreadState, check: impl FnOnce(&Admission<'_>) -> T) -> T 
 pub async fn remove(
     net: &Rc<NetThreadState>,
     claim: &Claim,
+    info: &CallInfo,
     message: &Bytes,
 ) -> Result<Bytes, Status> {
     let request: pb::MemberRemoveRequest = decode(message)?;
-    net.frontend().require_admin(claim)?;
+    claim::require_membership_admin(net, info, claim)?;
     admit(net, |admission| admission.check_remove(request.id))
         .map_err(|error| refused(net, "remove", request.id, error))?;
     change(net, ConfChangeType::ConfChangeRemoveNode, request.id, Bytes::new()).await?;
@@ -161,10 +163,11 @@ fn refused(net: &NetThreadState, what: &str, member: u64, error: Error) -> Statu
 pub async fn update(
     net: &Rc<NetThreadState>,
     claim: &Claim,
+    info: &CallInfo,
     message: &Bytes,
 ) -> Result<Bytes, Status> {
     let request: pb::MemberUpdateRequest = decode(message)?;
-    net.frontend().require_admin(claim)?;
+    claim::require_membership_admin(net, info, claim)?;
     check_update(net, &request).map_err(|error| refused(net, "update", request.id, error))?;
     let member = Member { id: request.id, peer_urls: request.peer_ur_ls, ..Member::default() };
     let context = member.change_context(false);
@@ -227,7 +230,7 @@ pub async fn promote(
     message: &Bytes,
 ) -> Result<Bytes, Status> {
     let request: pb::MemberPromoteRequest = decode(message)?;
-    net.frontend().require_admin(claim)?;
+    claim::require_membership_admin(net, info, claim)?;
     let member = &net.member;
     let token = Metadata::of(info).token.clone();
     let promoted = loop {

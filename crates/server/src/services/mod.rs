@@ -404,12 +404,12 @@ async fn answer(
         Method::Defragment => defragment::defragment(net, info).await?.into(),
         Method::MoveLeader => maintenance::move_leader(net, message).await?.into(),
         Method::MemberList => cluster::list(net, claim, info, message).await?.into(),
-        Method::MemberAdd => cluster::add(net, claim, message).await?.into(),
+        Method::MemberAdd => cluster::add(net, claim, info, message).await?.into(),
         Method::MemberRemove => {
             let _running = net.shared.removal_calls.read().await;
-            cluster::remove(net, claim, message).await?.into()
+            cluster::remove(net, claim, info, message).await?.into()
         }
-        Method::MemberUpdate => cluster::update(net, claim, message).await?.into(),
+        Method::MemberUpdate => cluster::update(net, claim, info, message).await?.into(),
         Method::MemberPromote => cluster::promote(net, claim, info, message).await?.into(),
         Method::Authenticate => auth::authenticate(net, info, message).await?.into(),
         Method::AuthEnable

@@ -17,6 +17,7 @@ use etch_os::logging::Logger;
 use etch_os::{log_error, log_info, log_warn};
 use etch_raft_node::{Recovery, SnapshotFile};
 use etch_state::copies::CopyPosition;
+use etch_state::offline;
 
 use crate::auth::password::Passwords;
 use crate::process::commands::{Init, InitialData, NEEDS_PASSWORD};
@@ -27,6 +28,20 @@ use crate::run::memory_shares;
 /// Reads the position of a snapshot file, or returns `None` if the file cannot be read.
 pub(super) fn snapshot_position(path: &Path) -> Option<CopyPosition> {
     CopyPosition::read(&open_read_only(&RealDisk::new(), path).ok()?, None).ok()
+}
+
+/// Whether the cluster that `init` creates has authentication on.
+pub(super) async fn has_auth(init: &Init) -> anyhow::Result<bool> {
+    let path = match &init.data {
+        _ if init.root_password.is_some() => return Ok(true),
+        InitialData::Empty { .. } => return Ok(false),
+        InitialData::Snapshot(upload) => upload.0.to_path_buf(),
+        #[cfg(feature = "archive")]
+        InitialData::Archive(.., upload) => upload.0.to_path_buf(),
+    };
+    let hash =
+        blocking(move || offline::root_hash(&open_read_only(&RealDisk::new(), &path)?)).await;
+    Ok(hash.map_err(|why| anyhow!("the snapshot cannot be used: {why}"))?.is_some())
 }
 
 /// The files of the member.

@@ -22,7 +22,7 @@ use etch_raft_node::Initiator;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::directory::{Directory, snapshot_position};
+use super::directory::{Directory, has_auth, snapshot_position};
 use crate::auth::password::Passwords;
 use crate::ports::founder;
 use crate::process::commands::{Init, InitialData, Reply, Request, Requests};
@@ -102,8 +102,10 @@ impl AutoJoin {
     async fn warn_if_open(&self) {
         const WARNING: &str = "authentication is off in the restored data, so any client has full \
             access; run `etchctl auth enable`, or restore again with --enable-auth";
-        let has_password = matches!(self.join.credentials.password().await, Ok(Some(_)));
-        if has_password && Arc::clone(&self.directory).is_auth_off().await {
+        let config = &self.join.process.config;
+        let expects_auth =
+            !config.auto_join.password_file.is_empty() || !config.certs_dir.is_empty();
+        if expects_auth && Arc::clone(&self.directory).is_auth_off().await {
             log_warn!(self.join.process.log, WARNING);
             #[cfg(feature = "archive")]
             super::from_archive::warn(&self.join, WARNING);
@@ -245,10 +247,15 @@ impl Machine for AutoJoin {
 
     async fn create_cluster(&self) -> Result<(), CommandError> {
         let init = self.init.take().ok_or("no command has asked for a cluster")?;
-        self.join.process.config.check_may_create_cluster()?;
+        let config = &self.join.process.config;
+        // This check precedes the long read of an archive.
+        config.check_may_create_cluster(true)?;
         #[cfg(feature = "archive")]
         let init =
             Init { data: super::from_archive::prepare(&self.join, init.data).await?, ..init };
+        if config.root_password_variable.is_some() {
+            config.check_may_create_cluster(has_auth(&init).await?)?;
+        }
         #[cfg(feature = "archive")]
         let (highest_archived, archive) =
             super::from_archive::look_before_restore(&self.join, &init.data).await;

@@ -76,16 +76,20 @@ impl Login {
             ));
         }
         let new = || Calls::new(&join.process.config, &join.process.log, &join.credentials);
-        self.calls.get_or_insert_with(new).test(&inputs.via, inputs.admins.0.is_some()).await?;
-        reaches_itself(join).await.map_err(|why| CallError::Other(why.to_string()))
+        let peers = etch_raft_transport::Client::new(join.process.tls.dialer.clone());
+        let has_auth = inputs.admins.0.is_some();
+        self.calls.get_or_insert_with(new).test(&peers, &inputs.via, has_auth).await?;
+        reaches_itself(join, &peers).await.map_err(|why| CallError::Other(why.to_string()))
     }
 }
 
 /// Checks that this process answers at its own peer URL, which a repair requires.
-async fn reaches_itself(join: &JoinState) -> anyhow::Result<()> {
-    let peers = etch_raft_transport::Client::new(join.process.tls.dialer.clone());
+async fn reaches_itself(
+    join: &JoinState,
+    peers: &etch_raft_transport::Client,
+) -> anyhow::Result<()> {
     let urls = etch_config::urls::strings(&join.process.config.initial_advertise_peer_urls);
-    let answers = probe(&peers, &urls, &join.process.config).await;
+    let answers = probe(peers, &urls, &join.process.config).await;
     ProbeResult::check_own(answers.first(), &urls.concat(), join.process.current().instance)
 }
 
