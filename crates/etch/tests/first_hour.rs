@@ -71,8 +71,7 @@ impl Dir {
 #[test]
 fn secrets_are_private_and_never_overwritten() {
     let dir = Dir::with_certs();
-    let secrets =
-        ["certs/ca.key", "certs/m1/member.key", "certs/m1/password", "certs/root/user.key"];
+    let secrets = ["certs/ca.key", "certs/m1/member.key", "certs/password", "certs/root/user.key"];
     let before = secrets.map(|path| dir.read(path));
     let cert = dir.read("certs/m1/member.crt");
     dir.fails("certs create", "is not empty");
@@ -104,12 +103,12 @@ fn only_create_writes_the_member_list_and_the_settings() {
     assert!(dir.read("certs/etcd.env").contains("\nETCD_DRAIN_TIMEOUT=20s\n"));
     assert!(!dir.read("certs/etcd.env").contains(dir.read("certs/password").trim()));
     // A copy of a member's directory must never replace the list that the member uses.
-    assert_eq!(fs::read_dir(dir.0.path().join("certs/m1")).unwrap().count(), 4);
+    assert_eq!(fs::read_dir(dir.0.path().join("certs/m1")).unwrap().count(), 3);
     dir.succeeds("certs create --dir other m1=https://127.0.0.11:1 --user members", "Made a CA");
 }
 
 #[test]
-fn a_renewal_keeps_the_lifetime_of_each_certificate() {
+fn a_renewal_keeps_the_lifetime_of_a_user_certificate() {
     let dir = Dir::with_certs();
     let days = |user: &str| {
         let text = dir.read(&format!("certs/{user}/user.crt"));
@@ -123,6 +122,56 @@ fn a_renewal_keeps_the_lifetime_of_each_certificate() {
         dir.succeeds(line, "Renewed");
         assert_eq!(["root", "shop"].map(days), [365, 7], "{line}");
     }
+}
+
+#[test]
+fn members_last_as_long_as_their_ca_unless_days_are_given() {
+    let dir = Dir::with_certs();
+    let ends_with_ca = || {
+        let [ca, member] = ["certs/ca.crt", "certs/m1/member.crt"].map(|path| {
+            let (_, pem) = x509_parser::pem::parse_x509_pem(dir.read(path).as_bytes()).unwrap();
+            pem.parse_x509().unwrap().validity().not_after
+        });
+        ca == member
+    };
+    assert!(ends_with_ca());
+    dir.succeeds("certs renew m1 --days 365", "Renewed");
+    assert!(!ends_with_ca());
+    dir.succeeds("certs renew", "Renewed");
+    assert!(ends_with_ca());
+}
+
+#[test]
+fn a_used_name_needs_reissue_while_its_ca_is_trusted() {
+    let dir = Dir::with_certs();
+    let delete = |name| fs::remove_dir_all(dir.0.path().join("certs").join(name)).unwrap();
+    // Release 0.8.0 has kept no record. Any command that issues certificates creates the record.
+    fs::remove_file(dir.0.path().join("certs/ca.issued")).unwrap();
+    dir.succeeds("certs add --user shop", "Kept certs/shop");
+    delete("shop");
+    dir.fails("certs add --user billing --user shop", "shop has had a certificate before");
+    dir.succeeds("certs add --user billing", "Made certs/billing");
+    dir.succeeds("certs add --user shop --reissue", "Made certs/shop");
+
+    delete("shop");
+    dir.succeeds("certs create --dir next", "Made a CA");
+    dir.write("certs/ca.crt", &(dir.read("certs/ca.crt") + &dir.read("next/ca.crt")));
+    dir.write("certs/ca.key", &dir.read("next/ca.key"));
+    dir.succeeds("certs renew", "Renewed");
+    dir.fails("certs add --user shop", "--reissue");
+    dir.write("certs/ca.crt", &dir.read("next/ca.crt"));
+    dir.succeeds("certs add --user shop", "Made certs/shop");
+    delete("billing");
+    dir.fails("certs add --user billing", "--reissue");
+}
+
+#[test]
+fn a_new_member_gets_the_password_only_if_another_member_has_it() {
+    let dir = Dir::with_certs();
+    assert!(!dir.0.path().join("certs/m1/password").exists());
+    dir.write("certs/m1/password", &dir.read("certs/password"));
+    dir.succeeds("certs add m3=https://127.0.0.13:1", "Made certs/m3");
+    assert_eq!(dir.read("certs/m3/password"), dir.read("certs/password"));
 }
 
 #[test]

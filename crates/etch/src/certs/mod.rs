@@ -25,11 +25,17 @@ with port 2379 of each host in `members`.";
 pub fn program() -> Program {
     let host = Flag::list("host", &[], "further DNS names or IP addresses of these members");
     let new = vec![
-        Flag::int("days", 365, "days for which the certificates are valid"),
+        Flag::int(
+            "days",
+            0,
+            "days for which the certificates are valid (default: as long as the CA for members, and 365 for users)",
+        ),
         host.clone(),
         Flag::text("members-file", "", "file with the members, as for --auto-join-file"),
         Flag::list("user", &[], "users that get a certificate"),
     ];
+    let reissue =
+        Flag::switch("reissue", "use a name again, although its earlier certificate is valid too");
     let commands = vec![
         Command::new(
             "create [NAME=URL...]",
@@ -45,7 +51,7 @@ pub fn program() -> Program {
             |m| add(m).map_err(failure),
         )
         .example("  etch certs add m4=https://10.0.0.14:2380\n  etch certs add --user billing")
-        .flags(new),
+        .flags([new, vec![reissue]].concat()),
         Command::new(
             "renew [NAME...]",
             "Replaces these certificates, or all, with new ones for the same keys",
@@ -55,7 +61,7 @@ pub fn program() -> Program {
             Flag::int(
                 "days",
                 0,
-                "days for which the certificates are valid; 0 keeps the lifetime of each",
+                "days for which the certificates are valid (default: as long as the CA for members, and the same lifetime as before for users)",
             ),
             host,
         ]),
@@ -76,10 +82,15 @@ fn dir(matches: &Matches) -> &Path {
     Path::new(matches.text("dir"))
 }
 
+/// The value of `--days`, if it is given.
+fn days(matches: &Matches) -> Result<Option<i64>> {
+    matches.is_given("days").then(|| check_days(matches.number("days"))).transpose()
+}
+
 fn create(matches: &Matches) -> Result<()> {
     let members = members(matches)?;
     let requests = requests(matches, &members, &["root"])?;
-    let days = check_days(matches.number("days"))?;
+    let days = days(matches)?;
     Store::create(dir(matches))?;
     let store = Store::open(dir(matches))?;
     let has_tls = !members.is_empty() && members.iter().all(|(_, url)| url.starts_with("https://"));
@@ -95,16 +106,26 @@ fn create(matches: &Matches) -> Result<()> {
 
 fn add(matches: &Matches) -> Result<()> {
     let requests = requests(matches, &members(matches)?, &[])?;
-    let days = check_days(matches.number("days"))?;
+    let days = days(matches)?;
     if requests.is_empty() {
         bail!("give NAME=URL, --members-file or --user");
     }
-    say(&add_missing(&Store::open(dir(matches))?, &requests, days)?)
+    let store = Store::open(dir(matches))?;
+    let used = store.record_names()?;
+    for name in requests.keys().filter(|name| used.contains(*name)) {
+        if !matches.is_on("reissue") && !certs_dir::has_entry(&store.dir.join(name))? {
+            bail!(
+                "{name} has had a certificate before, which would work like the new one: choose another name. If \
+                 nobody else can have the old private key, or you are replacing the CA, add --reissue"
+            );
+        }
+    }
+    say(&add_missing(&store, &requests, days)?)
 }
 
 /// Creates the requested certificates that do not exist yet. Returns the output instead of printing
 /// it, so that a closed pipe cannot interrupt the work.
-fn add_missing(store: &Store, requests: &Requests, days: i64) -> Result<String> {
+fn add_missing(store: &Store, requests: &Requests, days: Option<i64>) -> Result<String> {
     let exists = |name: &str| certs_dir::has_entry(&store.dir.join(name));
     for (name, (kind, subject)) in requests {
         if !exists(name)? {
@@ -162,10 +183,13 @@ fn renew(matches: &Matches) -> Result<()> {
             bail!("--host is only for members, and {name} is a user");
         }
         subject.hosts.extend(hosts.clone());
-        renewed
-            .push((paths, store.authority.issue(kind, &subject, &key, new_days.unwrap_or(days))?));
+        let days = new_days.or((kind == Kind::User).then_some(days));
+        renewed.push((paths, store.authority.issue(kind, &subject, &key, days)?));
     }
+    // The old certificates remain valid, and may be from another CA than the new ones.
+    store.record_names()?;
     renewed.iter().try_for_each(|(paths, cert)| store.write_certificates(paths, cert))?;
+    store.record_names()?;
     say(&format!("Renewed {}. Copy their *.crt files to where they are used.", names.join(", ")))
 }
 

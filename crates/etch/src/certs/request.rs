@@ -8,7 +8,7 @@ use etch_cli::Matches;
 use etch_config::Url;
 use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, MEMBER_NAME, without_zone};
 
-use super::store::PASSWORD;
+use super::store::{ISSUED, PASSWORD};
 use super::x509::Subject;
 
 /// The requested certificates, keyed by the name of the member's or user's directory.
@@ -69,7 +69,7 @@ pub fn check_name(name: &str) -> Result<()> {
         let rule = "a letter or digit, then also - _ . @, and at most 64 bytes";
         bail!("invalid name {name:?}: expected {rule}");
     }
-    if [CA_CERT, CA_KEY, PASSWORD].contains(&name) {
+    if [CA_CERT, CA_KEY, ISSUED, PASSWORD].contains(&name) {
         bail!("invalid name {name:?}: it is one of the CA's files");
     }
     Ok(())

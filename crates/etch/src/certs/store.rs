@@ -1,6 +1,7 @@
 //! The CA's directory, which has a subdirectory for each member and user. Files and subdirectories
 //! are created atomically.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -8,12 +9,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
 use etch_gotext::io_error;
-use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths};
+use etch_tls::certs_dir::{CA_CERT, CA_KEY, Kind, Paths, has_entry};
 use rcgen::KeyPair;
 
 use super::x509::{Authority, Certificate, Subject, random};
 
-/// The file with a password for root, for the members' `--auto-join-password-file`.
+/// The record of the names for which certificates were issued. Each line has a name, and the
+/// fingerprint of the CA.
+pub const ISSUED: &str = "ca.issued";
+/// The file with a password for root.
 pub const PASSWORD: &str = "password";
 /// The member list, for the members' `--auto-join-file`.
 pub const MEMBERS: &str = "members";
@@ -79,7 +83,7 @@ impl Store {
     }
 
     /// Makes the directory of a new member or user.
-    pub fn add(&self, name: &str, kind: Kind, subject: &Subject, days: i64) -> Result<()> {
+    pub fn add(&self, name: &str, kind: Kind, subject: &Subject, days: Option<i64>) -> Result<()> {
         let key = KeyPair::generate()?;
         let cert = self.authority.issue(kind, subject, &key, days)?;
         let mode = Permissions::from_mode(0o700);
@@ -91,7 +95,7 @@ impl Store {
         write(&paths.key, &key.serialize_pem(), PRIVATE)?;
         self.write_certificates(&paths, &cert)?;
         let password = self.dir.join(PASSWORD);
-        if kind == Kind::Member && password.try_exists().map_err(failed("stat", &password))? {
+        if kind == Kind::Member && has_entry(&password)? && self.members_have_password()? {
             write(new.path().join(PASSWORD), &read(&password)?, PRIVATE)?;
         }
         let dir = self.dir.join(name);
@@ -99,7 +103,41 @@ impl Store {
             .and_then(|()| sync(&self.dir))
             .map_err(failed("write", &dir))?;
         new.disable_cleanup(true);
-        Ok(())
+        self.record_names().map(drop)
+    }
+
+    /// Whether a member has a copy of root's password. The members of that cluster run with a password
+    /// file, so a new member needs the file too.
+    fn members_have_password(&self) -> Result<bool> {
+        for name in names(&self.dir)? {
+            if has_entry(&self.dir.join(name).join(PASSWORD))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Adds the existing members and users to [`ISSUED`]. Returns all names that have got a certificate
+    /// from a CA that is still trusted.
+    pub fn record_names(&self) -> Result<BTreeSet<String>> {
+        let path = self.dir.join(ISSUED);
+        let before = if has_entry(&path)? { read(&path)? } else { String::new() };
+        let mut lines: BTreeSet<String> = before.lines().map(|it| it.trim().to_owned()).collect();
+        let cas = Certificate::parse_all(&self.bundle)?;
+        for name in names(&self.dir)? {
+            // Lossy: a command that needs this directory reports why it cannot be read.
+            let Ok(Owner { cert, .. }) = Owner::read(&self.dir.join(&name), &cas) else { continue };
+            let issuers = cas.iter().filter(|ca| cert.names_issuer(ca));
+            lines.extend(issuers.map(|ca| format!("{name} {}", ca.fingerprint())));
+        }
+        let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
+        if text != before {
+            write(&path, &text, PUBLIC)?;
+        }
+        let trusted: Vec<_> = cas.iter().map(Certificate::fingerprint).collect();
+        let entries = lines.iter().filter_map(|line| line.rsplit_once(' '));
+        let valid = entries.filter(|(_, ca)| trusted.iter().any(|it| it == ca));
+        Ok(valid.map(|(name, _)| name.to_owned()).collect())
     }
 
     /// Writes the member list and the settings of the members' service.

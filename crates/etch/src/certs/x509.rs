@@ -16,6 +16,8 @@ use x509_parser::prelude::{ASN1Time, GeneralName, ParsedExtension, Pem};
 const DAY: i64 = 24 * 60 * 60;
 /// The lifetime of a CA.
 const CA_DAYS: i64 = 3650;
+/// The default lifetime of a user's certificate.
+const USER_DAYS: i64 = 365;
 /// How far the start of a certificate's validity is backdated, since the clocks of other machines
 /// may be behind.
 const BACKDATE: i64 = DAY;
@@ -83,6 +85,12 @@ impl Certificate {
         self.raw_issuer == ca.raw_subject
     }
 
+    /// Returns a short text that identifies the certificate's key.
+    pub fn fingerprint(&self) -> String {
+        let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &self.public_key);
+        hash.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
     /// Returns the certificate's expiry date in UTC.
     pub fn expires(&self) -> String {
         self.not_after.to_datetime().date().to_string()
@@ -116,9 +124,19 @@ impl Authority {
         Ok(params.self_signed(key)?.pem())
     }
 
-    /// A certificate that is valid for `days`.
-    pub fn issue(&self, kind: Kind, subject: &Subject, key: &KeyPair, days: i64) -> Result<String> {
-        let mut leaf = params(subject, days)?;
+    /// A certificate that is valid for `days`. By default, a member's certificate lasts as long as the
+    /// CA: the certificates of all members would otherwise expire on the same day, and stop the cluster.
+    pub fn issue(
+        &self,
+        kind: Kind,
+        subject: &Subject,
+        key: &KeyPair,
+        days: Option<i64>,
+    ) -> Result<String> {
+        let mut leaf = params(subject, days.unwrap_or(USER_DAYS))?;
+        if kind == Kind::Member && days.is_none() {
+            leaf.not_after = self.cert.not_after.to_datetime();
+        }
         if leaf.not_after > self.cert.not_after.to_datetime() {
             let end = self.cert.expires();
             bail!("the CA expires on {end}: give fewer --days, or replace it");
