@@ -11,7 +11,7 @@ EOF
 cat >/usr/local/bin/execute <<'EOF'
 #!/bin/bash
 export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
-IFS= read -r -d '' command && bash -c "$command" 2>&1 </dev/null
+IFS= read -r -d '' command && bash -c "$command" 2>&1
 echo "status $?"
 EOF
 chmod +x /usr/local/bin/{receive,execute}

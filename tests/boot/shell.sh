@@ -20,7 +20,7 @@ scp() {
 # ssh mN COMMAND, in place of SSH. link.sh has the other side, which ends its answer with a line for the exit status.
 ssh() {
   local answer
-  answer=$(printf '%s\0' "${*:2}" | socat -t 600 - "TCP:10.0.0.1${1:1:1}:23")
+  answer=$({ printf '%s\0' "${*:2}" && if [ -f /dev/stdin ]; then cat; fi; } | socat -t 600 - "TCP:10.0.0.1${1:1:1}:23")
   printf '%s' "${answer%status *}"
   [[ $answer == *'status 0' ]]
 }

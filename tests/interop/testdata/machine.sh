@@ -116,6 +116,10 @@ scp() {
 # Asks the test to run the command in the shell of the other machine, which knows that machine's services.
 ssh() {
   local remote=${MACHINE%/*}/$1 command=${*:2} status
+  if [ -f /dev/stdin ]; then
+    cat >"$remote/input"
+    command="{ $command; } <$remote/input"
+  fi
   printf '%s\n' "${command//"$MACHINE"/$remote}" >"$remote/command"
   echo "ssh $1" >&3
   read -r -u 4 status
