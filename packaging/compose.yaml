@@ -16,6 +16,8 @@ x-member: &member
     - etcd
     - --auto-join
     - --drain-timeout=20s
+    # Without compaction, the history of the keys fills the database, and writes stop.
+    - --auto-compaction-retention=1h
     - --initial-cluster=m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380
     - --listen-client-urls=http://0.0.0.0:2379
     - --listen-peer-urls=http://0.0.0.0:2380
