@@ -90,8 +90,10 @@ auth:
     caFilename: ""
   # The same between members.
   peer:
-    secureTransport: false
+    # Default: true for a new release, or else what the release has. With `helm template`, the default is false.
+    secureTransport: null
     useAutoTLS: false
+    # Default: the chart generates a certificate, and ignores the next four values. With `helm template`, give your own.
     existingSecret: ""
     enableAuthentication: false
     certFilename: cert.pem
@@ -137,6 +139,8 @@ metrics:
     rules: []
 
 autoCompactionMode: ""
+# How much history stays. 0 keeps all of it. Default: 1h if the release was new with chart 0.9.0 or later, or else 0.
+# With `helm template`, the default is 0.
 autoCompactionRetention: ""
 logLevel: info
 # Each flag of the server has a variable: {name: ETCD_QUOTA_BACKEND_BYTES, value: 4Gi}.
@@ -173,10 +177,12 @@ service:
     annotations: {}
 
 networkPolicy:
-  # Default: true if the release has one, or if one of the next two is false. Beside a policy of your own that
-  # selects the members, the chart adds one only with allowExternal: false.
+  # By default, the policy RELEASE-etcd-peer-port opens the peer port only to the release's own pods and extraIngress, and
+  # leaves the other ports open. With true, the policy RELEASE-etcd also closes the ports that the chart does not use.
+  # That policy is the default if the release has it, or if one of the next two values is false. With false, there is none.
+  # Beside a policy of your own that selects the members, the chart adds one only with allowExternal: false.
   enabled: null
-  # If false, only these reach the client and peer ports: members, the chart's Jobs, pods with the label
+  # If false, only these reach the client port: members, the chart's Jobs, pods with the label
   # RELEASE-etcd-client=true, and those of ingressNS*. The metrics port is open to all with metrics.enabled or a ServiceMonitor.
   allowExternal: true
   # If false, members reach only DNS, each other and extraEgress, which must then have the archive's store.
@@ -241,6 +247,7 @@ readinessProbe:
   timeoutSeconds: 5
   failureThreshold: 3
 
+# For RollingUpdate, the default of rollingUpdate.partition is 0.
 updateStrategy:
   type: RollingUpdate
 pdb:

@@ -13,6 +13,8 @@ Sets .Live, once, so that all templates decide on the same facts:
   hasClaims       whether the first pod's claim exists
   record          the data of the founding's record
   mayFound        whether the release has never had a cluster
+  tls             auth.client and auth.peer, with the defaults of _defaults.tpl
+  compacts        whether the release has the default of automatic compaction
 */}}
 {{- define "etch.look" -}}
 {{- if not .Live }}
@@ -44,10 +46,12 @@ Sets .Live, once, so that all templates decide on the same facts:
   "headless" $headless
   "listed" $listed
   "extras" list
+  "tls" (pick .Values.auth "client" "peer" | deepCopy)
   "hasClaims" (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) | empty | not)
   "record" (lookup "v1" "ConfigMap" $namespace (print $name "-founding") | dig "data" dict)
 ) }}
 {{- $_ := set .Live "mayFound" (include "etch.mayFound" . | empty | not) }}
+{{- include "etch.chooseDefaults" . }}
 {{- range .Values.extraDeploy }}
 {{- range tpl (kindIs "string" . | ternary . (toYaml .)) $ | splitList "\n---" }}
 {{- $_ := set $.Live "extras" (append $.Live.extras (merge (dict "kind" "") (fromYaml .))) }}
@@ -117,6 +121,19 @@ Sets .Live, once, so that all templates decide on the same facts:
 {{- if $isOwned }}true{{ end }}
 {{- end -}}
 
+{{/* Takes a NetworkPolicy and the labels of a pod. Not empty if the policy selects that pod. */}}
+{{- define "etch.selects" -}}
+{{- $selector := ((first .).spec).podSelector }}
+{{- $labels := last . }}
+{{- $selects := true }}
+{{- range $label, $value := ($selector).matchLabels }}{{ $selects = and $selects (eq (get $labels $label) $value) }}{{ end }}
+{{- range ($selector).matchExpressions }}
+{{- $isFound := and (hasKey $labels .key) (or (empty .values) (has (get $labels .key) .values)) }}
+{{- $selects = and $selects (eq $isFound (has .operator (list "In" "Exists"))) }}
+{{- end }}
+{{- if $selects }}true{{ end }}
+{{- end -}}
+
 {{/* The name of a NetworkPolicy of the user's that may select the members, unless the chart has its own already. */}}
 {{- define "etch.otherPolicy" -}}
 {{- $name := include "etch.fullname" . }}
@@ -131,10 +148,8 @@ Sets .Live, once, so that all templates decide on the same facts:
 {{- $labels := (include "etch.setSpec" . | fromYaml).spec.template.metadata.labels }}
 {{- $other := "" }}
 {{- range concat (.Live.mayFound | ternary list $policies) .Live.extras }}
-{{- if and (eq .kind "NetworkPolicy") (not $hasOwn) }}
-{{- $selects := true }}
-{{- range $label, $value := ((.spec).podSelector).matchLabels }}{{ $selects = and $selects (eq (get $labels $label) $value) }}{{ end }}
-{{- if or (eq .metadata.name $name) (and $selects (not $other)) }}{{ $other = .metadata.name }}{{ end }}
+{{- if and (eq .kind "NetworkPolicy") (not $hasOwn) (ne .metadata.name (include "etch.peerPolicy" $)) }}
+{{- if or (eq .metadata.name $name) (and (include "etch.selects" (list . $labels)) (not $other)) }}{{ $other = .metadata.name }}{{ end }}
 {{- end }}
 {{- end }}
 {{- $other }}

@@ -29,24 +29,25 @@
 {{ include "etch.headless" . }}.{{ include "etch.namespace" . }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
-{{/* Takes auth.client or auth.peer. */}}
+{{/* Takes the root, and "client" or "peer". */}}
 {{- define "etch.scheme" -}}
-{{ .secureTransport | ternary "https" "http" }}
+{{- include "etch.look" (first .) -}}
+{{ (get (first .).Live.tls (last .)).secureTransport | empty | ternary "http" "https" }}
 {{- end -}}
 
 {{/* Takes the root and a pod's name. */}}
 {{- define "etch.peerURL" -}}
 {{- $root := first . -}}
-{{ include "etch.scheme" $root.Values.auth.peer }}://{{ last . }}.{{ include "etch.domain" $root }}:{{ $root.Values.containerPorts.peer }}
+{{ include "etch.scheme" (list $root "peer") }}://{{ last . }}.{{ include "etch.domain" $root }}:{{ $root.Values.containerPorts.peer }}
 {{- end -}}
 
 {{- define "etch.clientURL" -}}
 {{- $root := first . -}}
-{{ include "etch.scheme" $root.Values.auth.client }}://{{ last . }}.{{ include "etch.domain" $root }}:{{ $root.Values.containerPorts.client }}
+{{ include "etch.scheme" (list $root "client") }}://{{ last . }}.{{ include "etch.domain" $root }}:{{ $root.Values.containerPorts.client }}
 {{- end -}}
 
 {{- define "etch.serviceURL" -}}
-{{ include "etch.scheme" .Values.auth.client }}://{{ include "etch.fullname" . }}.{{ include "etch.namespace" . }}.svc.{{ .Values.clusterDomain }}:{{ .Values.service.ports.client }}
+{{ include "etch.scheme" (list . "client") }}://{{ include "etch.fullname" . }}.{{ include "etch.namespace" . }}.svc.{{ .Values.clusterDomain }}:{{ .Values.service.ports.client }}
 {{- end -}}
 
 {{/* A stopped cluster keeps its members. */}}
@@ -65,6 +66,14 @@
 
 {{- define "etch.tokenSecret" -}}
 {{ tpl .Values.auth.token.privateKey.existingSecret . | default (printf "%s-jwt-token" (include "etch.fullname" .) | trunc 63 | trimSuffix "-") }}
+{{- end -}}
+
+{{- define "etch.generatedPeerSecret" -}}
+{{ include "etch.fullname" . }}-generated-peer-tls
+{{- end -}}
+
+{{- define "etch.peerPolicy" -}}
+{{ include "etch.fullname" . }}-peer-port
 {{- end -}}
 
 {{/* Root's password in base64: that of the values, or else that in its Secret, if any. */}}

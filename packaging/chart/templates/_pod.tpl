@@ -39,7 +39,8 @@ securityContext: {{- toYaml . | nindent 2 }}
 
 {{/* Takes the root, and "client" or "peer". Gives the paths of its TLS files as YAML; none without a Secret. */}}
 {{- define "etch.tlsFiles" -}}
-{{- $side := get (first .).Values.auth (last .) -}}
+{{- include "etch.look" (first .) -}}
+{{- $side := get (first .).Live.tls (last .) -}}
 {{- $dir := printf "/etc/etch/%s" (last .) -}}
 {{- if and $side.secureTransport (not $side.useAutoTLS) -}}
 {{- $ca := $side.caFilename | default ($side.enableAuthentication | ternary "ca.crt" "") -}}
@@ -62,7 +63,7 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   "ETCDCTL_PEER_CERT" $files.cert
   "ETCDCTL_PEER_KEY" $files.key
   "ETCDCTL_PEER_CACERT" $files.trusted
-  "ETCDCTL_INSECURE_SKIP_TLS_VERIFY" (and $root.Values.auth.peer.secureTransport $root.Values.auth.peer.useAutoTLS)
+  "ETCDCTL_INSECURE_SKIP_TLS_VERIFY" (and $root.Live.tls.peer.secureTransport $root.Live.tls.peer.useAutoTLS)
 ) -}}
 {{- end -}}
 
@@ -103,7 +104,7 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
 
 {{- define "etch.serverVariables" -}}
 {{- $v := .Values -}}
-{{- $scheme := include "etch.scheme" $v.auth.client -}}
+{{- $scheme := include "etch.scheme" (list . "client") -}}
 {{- $token := $v.auth.token -}}
 {{- $client := include "etch.tlsFiles" (list . "client") | fromYaml -}}
 {{- include "etch.variables" (dict
@@ -118,18 +119,18 @@ trusted: {{ $dir }}/{{ $ca | default $side.certFilename }}
   "ETCD_AUTO_JOIN_CACERT" $client.trusted
   "ETCD_INITIAL_ADVERTISE_PEER_URLS" (include "etch.peerURL" (list . "$(POD_NAME)"))
   "ETCD_ADVERTISE_CLIENT_URLS" (include "etch.clientURL" (list . "$(POD_NAME)"))
-  "ETCD_LISTEN_PEER_URLS" (printf "%s://0.0.0.0:%d" (include "etch.scheme" $v.auth.peer) (int $v.containerPorts.peer))
+  "ETCD_LISTEN_PEER_URLS" (printf "%s://0.0.0.0:%d" (include "etch.scheme" (list . "peer")) (int $v.containerPorts.peer))
   "ETCD_LISTEN_CLIENT_URLS" (printf "%s://0.0.0.0:%d" $scheme (int $v.containerPorts.client))
   "ETCD_LISTEN_METRICS_URLS" (printf "http://0.0.0.0:%d" (int $v.containerPorts.metrics))
   "ETCD_LISTEN_CONSOLE_URLS" (and $v.console.enabled (include "etch.consoleURL" .))
   "ETCD_AUTH_TOKEN" (and (include "etch.hasTokenKey" .) (printf "jwt,priv-key=/etc/etch/token/%s,sign-method=%s,ttl=%s" $token.privateKey.filename $token.signMethod $token.ttl))
   "ETCD_AUTO_COMPACTION_MODE" $v.autoCompactionMode
-  "ETCD_AUTO_COMPACTION_RETENTION" $v.autoCompactionRetention
+  "ETCD_AUTO_COMPACTION_RETENTION" (eq (toString $v.autoCompactionRetention) "0" | ternary "0" $v.autoCompactionRetention)
   "ETCD_DRAIN_TIMEOUT" (and (not (kindIs "invalid" $v.drainTimeoutSeconds)) (printf "%ds" (int $v.drainTimeoutSeconds)))
   "ETCD_LOG_LEVEL" (empty $v.image.debug | ternary $v.logLevel "debug")
 ) -}}
 {{- range $name, $prefix := dict "client" "ETCD_" "peer" "ETCD_PEER_" }}
-{{- $side := get $v.auth $name }}
+{{- $side := get $.Live.tls $name }}
 {{- $files := include "etch.tlsFiles" (list $ $name) | fromYaml }}
 {{- include "etch.variables" (dict
   (print $prefix "AUTO_TLS") (and $side.secureTransport $side.useAutoTLS)
@@ -176,7 +177,7 @@ token: {{ include "etch.tokenSecret" . | quote }}
 {{- end }}
 {{- range $name := list "client" "peer" }}
 {{- if include "etch.tlsFiles" (list $ $name) }}
-{{ $name }}: {{ tpl (get $.Values.auth $name).existingSecret $ | required (printf "auth.%s.secureTransport needs auth.%s.existingSecret" $name $name) | quote }}
+{{ $name }}: {{ tpl (get $.Live.tls $name).existingSecret $ | required (printf "auth.%s.secureTransport needs auth.%s.existingSecret" $name $name) | quote }}
 {{- end }}
 {{- end }}
 {{- if and .Values.archive.url .Values.archive.keySecret }}

@@ -44,7 +44,8 @@
 {{- end }}
 {{- end }}
 
-{{- range $own, $given := dict $name $v.auth.rbac.existingSecret (print $name "-jwt-token") $v.auth.token.privateKey.existingSecret }}
+{{- $generated := include "etch.generatedPeerSecret" . }}
+{{- range $own, $given := dict $name $v.auth.rbac.existingSecret (print $name "-jwt-token") $v.auth.token.privateKey.existingSecret $generated $v.auth.peer.existingSecret }}
 {{- if eq $own (tpl $given $) }}
 {{- $secret := lookup "v1" "Secret" $namespace $own }}
 {{- if and (include "etch.isOwned" (list $ $secret)) (regexMatch "^etc[dh]-[0-9]" (dig "metadata" "labels" "helm.sh/chart" "" $secret)) }}
@@ -119,8 +120,11 @@
 {{- end }}
 
 {{- $peers := dict }}
+{{- $peerSecrets := dict "old" (dig "peer" "secret" "secretName" "" $live.volumes) "new" (include "etch.secrets" . | fromYaml).peer }}
 {{- range $which, $variables := dict "old" $live.env "new" $env }}
 {{- $url := regexReplaceAll "\\$\\(\\w+\\)" (dig "ETCD_INITIAL_ADVERTISE_PEER_URLS" "value" "" $variables) "POD" }}
+{{- /* No other certificate has the CA of the generated one. */}}
+{{- if eq (get $peerSecrets $which | toString) $generated }}{{ $url = print $url " with the chart's certificate" }}{{ end }}
 {{- $_ := set $peers $which (print $url (empty $variables.ETCD_PEER_AUTO_TLS | ternary "" " with useAutoTLS")) }}
 {{- end }}
 {{- if and (ne $peers.old $peers.new) $pods $old.replicas (gt (max $pods $old.replicas) 1) }}

@@ -34,7 +34,7 @@
 {{- fail "archive.singleWriter needs replicaCount=1: all members have the same settings, and several would overwrite each other's objects" }}
 {{- end }}
 {{- range $name := list "client" "peer" }}
-{{- $side := get $v.auth $name }}
+{{- $side := get $.Live.tls $name }}
 {{- if and $side.enableAuthentication (or (not $side.secureTransport) $side.useAutoTLS) }}
 {{- fail (printf "auth.%s.enableAuthentication needs secureTransport with existingSecret, not useAutoTLS: otherwise no certificate is checked" $name) }}
 {{- end }}

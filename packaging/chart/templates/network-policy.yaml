@@ -1,14 +1,25 @@
+{{- /* The policies that the values `networkPolicy` ask for. They take the place of peer-policy.yaml. */ -}}
+
+{{- /* A new policy opens a namespace that denies by default, and a deleted one closes it. So the default is what exists. */ -}}
+{{- define "etch.wantsFullPolicy" -}}
+{{- $given := .Values.networkPolicy | default dict }}
+{{- if not (kindIs "invalid" $given.enabled) }}{{ if $given.enabled }}true{{ end }}
+{{- else if has false (list $given.allowExternal $given.allowExternalEgress) }}true
+{{- else if .Live.headless }}
+{{- include "etch.isOwned" (list . (lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" .) (include "etch.fullname" .))) }}
+{{- end }}
+{{- end -}}
+
 {{- include "etch.look" . }}
 {{- $v := .Values }}
 {{- $given := dict }}
 {{- range $name, $value := $v.networkPolicy }}{{ if not (kindIs "invalid" $value) }}{{ $_ := set $given $name $value }}{{ end }}{{ end }}
 {{- $isOpen := dig "allowExternal" true $given }}
-{{- /* A new policy opens a namespace that denies by default, and a deleted one closes it. So the default is what exists. */}}
 {{- $old := dict }}
 {{- if and (dig "enabled" true $given) .Live.headless }}
 {{- $old = lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" .) (include "etch.fullname" .) }}
 {{- end }}
-{{- $isWanted := dig "enabled" (or (include "etch.isOwned" (list . $old)) (not $isOpen) (not (dig "allowExternalEgress" true $given))) $given }}
+{{- $isWanted := include "etch.wantsFullPolicy" . }}
 {{- /* Policies add up, so one that admits everybody would undo the user's. */}}
 {{- $other := and $isWanted (include "etch.otherPolicy" .) }}
 {{- $isTaken := and (eq (toString $other) (include "etch.fullname" .)) (not (include "etch.isOwned" (list . $old))) }}
@@ -22,9 +33,7 @@
 {{- $labels := merge (include "etch.replicaSelector" $ | fromYaml) $v.podLabels $v.commonLabels }}
 {{- $isCovered := false }}
 {{- range concat $extras ((lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" $) "").items | default list) }}
-{{- $selects := true }}
-{{- range $label, $value := ((.spec).podSelector).matchLabels }}{{ $selects = and $selects (eq (get $labels $label) $value) }}{{ end }}
-{{- $isCovered = or $isCovered $selects }}
+{{- $isCovered = or $isCovered (include "etch.selects" (list . $labels)) }}
 {{- end }}
 {{- if not $isCovered }}
 {{- fail (printf "the replicas would admit those that the NetworkPolicy %s keeps from the members: add one for app.kubernetes.io/name=%s" . (get $labels "app.kubernetes.io/name")) }}
@@ -40,7 +49,7 @@
 {{- $members := dict "podSelector" (dict "matchLabels" (include "etch.selector" . | fromYaml)) }}
 {{- $jobs := dict "podSelector" (dict "matchLabels" (include "etch.jobSelector" . | fromYaml)) }}
 {{- $replicas := dict "podSelector" (dict "matchLabels" (include "etch.replicaSelector" . | fromYaml)) }}
-{{- $ports := list (dict "port" (int $v.containerPorts.client)) (dict "port" (int $v.containerPorts.peer)) }}
+{{- $ports := list (dict "port" (int $v.containerPorts.client)) }}
 {{- /* Pods keep their port until the rollout reaches them. */}}
 {{- range .Live.container.ports }}{{ if eq (toString .name) "client" }}{{ $ports = append $ports (dict "port" (int .containerPort)) | uniq }}{{ end }}{{ end }}
 
@@ -51,7 +60,7 @@
 {{- $types = "[Ingress]" }}
 {{- else if not (dig "allowExternalEgress" (or (not $old) (has dict (dig "spec" "egress" list $old))) $given) }}
 {{- $dns := list (dict "port" 53 "protocol" "UDP") (dict "port" 53 "protocol" "TCP") }}
-{{- $egress = concat (list (dict "ports" $dns) (dict "ports" $ports "to" (list $members))) (dig "extraEgress" list $given) }}
+{{- $egress = concat (list (dict "ports" $dns) (dict "ports" (append $ports (dict "port" (int $v.containerPorts.peer))) "to" (list $members))) (dig "extraEgress" list $given) }}
 {{- end }}
 
 {{- $rule := dict "ports" $ports }}
@@ -67,7 +76,7 @@
 {{- end }}
 {{- $_ := set $rule "from" $from }}
 {{- end }}
-{{- $ingress := prepend (dig "extraIngress" list $given) $rule }}
+{{- $ingress := concat (list $rule (include "etch.peerRule" . | fromJson)) (dig "extraIngress" list $given) }}
 {{- if or $v.metrics.enabled $v.metrics.serviceMonitor.enabled }}
 {{- $ingress = append $ingress (dict "ports" (list (dict "port" $v.containerPorts.metrics))) }}
 {{- end }}

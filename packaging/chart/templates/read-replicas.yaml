@@ -14,7 +14,8 @@
 {{- $own := dict
   "ETCD_DATA_DIR" "/bitnami/etcd/data"
   "ETCD_ARCHIVE_URL" ""
-  "ETCD_ADVERTISE_CLIENT_URLS" (printf "%s://%s.%s.svc.%s:%d" (include "etch.scheme" $v.auth.client) $name (include "etch.namespace" .) $v.clusterDomain (int $v.service.ports.client))
+  "ETCD_AUTO_COMPACTION_RETENTION" ""
+  "ETCD_ADVERTISE_CLIENT_URLS" (printf "%s://%s.%s.svc.%s:%d" (include "etch.scheme" (list . "client")) $name (include "etch.namespace" .) $v.clusterDomain (int $v.service.ports.client))
 }}
 {{- /* A single replica must not drain, because its Service has no other pod for the clients. */}}
 {{- $mayDrain := gt (int $v.readReplicas.count) 1 }}

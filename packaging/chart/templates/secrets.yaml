@@ -32,3 +32,24 @@ immutable: true
 data:
   {{ $file }}: {{ or (lookup "v1" "Secret" $namespace $name | dig "data" $file "") (genPrivateKey "rsa" | b64enc) }}
 {{- end }}
+{{- if .Live.tls.peer.isGenerated }}
+{{- $name := include "etch.generatedPeerSecret" . }}
+{{- $domain := include "etch.domain" . }}
+{{- $old := lookup "v1" "Secret" $namespace $name }}
+---
+apiVersion: v1
+kind: Secret
+metadata: {{- include "etch.metadata" (dict "root" . "name" $name "annotations" (dict "etch/domain" $domain)) | nindent 2 }}
+data:
+  {{- if eq (dig "metadata" "annotations" "etch/domain" "" $old) $domain }}
+  {{- toYaml $old.data | nindent 2 }}
+  {{- else }}
+  {{- /* Nothing renews the certificate, and its expiry would stop the cluster. Nobody gets the key of the CA. */}}
+  {{- $days := 36500 }}
+  {{- $ca := genCAWithKey "etch peer CA" $days (genPrivateKey "ecdsa") }}
+  {{- $member := genSignedCertWithKey "member" nil (list (print "*." $domain)) $days $ca (genPrivateKey "ecdsa") }}
+  ca.crt: {{ b64enc $ca.Cert }}
+  cert.pem: {{ b64enc $member.Cert }}
+  key.pem: {{ b64enc $member.Key }}
+  {{- end }}
+{{- end }}

@@ -10,7 +10,7 @@ spec:
     {{- range list "client" "peer" "metrics" }}
     {{- /* SRV records have these names. */}}
     {{- $name := and (ne . "metrics") (get $.Values.service (print . "PortNameOverride")) }}
-    {{- if and $name (get $.Values.auth .).secureTransport }}{{ $name = print $name "-ssl" }}{{ end }}
+    {{- if and $name (eq (include "etch.scheme" (list $ .)) "https") }}{{ $name = print $name "-ssl" }}{{ end }}
     - {name: {{ $name | default . }}, port: {{ get $.Values.containerPorts . }}, targetPort: {{ . }}}
     {{- end }}
 {{- with .Values.service }}

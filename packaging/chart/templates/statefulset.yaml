@@ -5,11 +5,16 @@
 {{- $taken := dict }}
 {{- range $v.extraVolumes }}{{ $_ := set $taken .name true }}{{ end }}
 {{- range $v.extraVolumeMounts }}{{ $_ := set $taken (clean .mountPath) true }}{{ end }}
+{{- /* Without a partition, Kubernetes 1.37 recreates an unready pod in its old revision, and deletes it again. */}}
+{{- $strategy := $v.updateStrategy | default dict | deepCopy }}
+{{- if eq ($strategy.type | default "RollingUpdate") "RollingUpdate" }}
+{{- $_ := set $strategy "rollingUpdate" (merge ($strategy.rollingUpdate | default dict) (dict "partition" 0)) }}
+{{- end }}
 spec:
   replicas: {{ $v.replicaCount }}
   serviceName: {{ include "etch.headless" . }}
   podManagementPolicy: {{ $v.podManagementPolicy }}
-  updateStrategy: {{- toYaml $v.updateStrategy | nindent 4 }}
+  updateStrategy: {{- toYaml $strategy | nindent 4 }}
   selector:
     matchLabels: {{- include "etch.selector" . | nindent 6 }}
   template:
