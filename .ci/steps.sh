@@ -117,6 +117,7 @@ image() {
 test_packages() {
   step etcd-tarball go_only TestEtcdTarball
   step image image
+  save_after image interop
   .ci/cache restore boot
   step boot go_only TestBoot -short=false
   save_after boot boot

@@ -81,11 +81,28 @@ func Settles(t testing.TB, what string, try func() error) {
 	}
 }
 
-// StartControllers starts those that a StatefulSet, a Job and a Service need, and the further controllers.
+// StartControllers starts those that a Deployment, a Job and a Service need, and the further controllers.
 func (k *ApiServer) StartControllers(t testing.TB, further ...string) {
-	controllers := append([]string{"statefulset,deployment,replicaset,job,endpoint,garbagecollector,serviceaccount"}, further...)
+	controllers := append([]string{"deployment,replicaset,job,endpoint,garbagecollector,serviceaccount"}, further...)
 	Daemon(t, t.TempDir(), nil, "kube-controller-manager", "--kubeconfig="+k.Config, "--leader-elect=false", "--secure-port=0",
 		"--kube-api-qps=200", "--controllers="+strings.Join(controllers, ","))
+}
+
+// StatefulSetController returns the program of the directory statefulset, which it builds if need be.
+func StatefulSetController(t testing.TB) string {
+	t.Helper()
+	const name = "statefulset-controller"
+	Fine(t, BuildIn("statefulset", OldBin, name, "."))
+	return filepath.Join(OldBin, name)
+}
+
+// StartKubernetesForChart starts an API server and controllers that treat a StatefulSet as Kubernetes 1.37 and later do.
+func StartKubernetesForChart(t testing.TB) *ApiServer {
+	t.Helper()
+	k := StartKubernetes(t, StartServer(t, "etch"), "--feature-gates=MaxUnavailableStatefulSet=true")
+	k.StartControllers(t)
+	Daemon(t, t.TempDir(), nil, StatefulSetController(t), "--kubeconfig="+k.Config)
+	return k
 }
 
 // Call sends a request. The body is JSON as a string, or a value. A *string receives the response as text.

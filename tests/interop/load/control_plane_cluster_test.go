@@ -73,7 +73,7 @@ func startControlPlane(t testing.TB, program string, kwok kwokProgram, table *pl
 
 	p.api = harness.StartAPIServer(t, "https://"+p.store.Endpoint(), "--etcd-cafile="+ca.File, "--etcd-certfile="+client.Cert,
 		"--etcd-keyfile="+client.Key, fmt.Sprint("--etcd-compaction-interval=", *planeCompactionFlag))
-	p.api.StartControllers(t, "nodelifecycle")
+	p.api.StartControllers(t, "statefulset", "nodelifecycle")
 	dir := t.TempDir()
 	kubeconfig := "--kubeconfig=" + p.api.Config
 	harness.Daemon(t, dir, nil, "kube-scheduler", kubeconfig, "--leader-elect=false", "--secure-port=0", "--kube-api-qps=200")

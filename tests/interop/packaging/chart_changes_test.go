@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -159,18 +160,24 @@ func chartChanges(r *release) {
 	}
 }
 
-// chartIsOnlyRendered applies the output of `helm template`, as Argo CD does.
+// applyRendered applies the output of `helm template` with these flags, as Argo CD does.
+func (r *release) applyRendered(flags ...string) (refused error) {
+	out := harness.OK[string](r.t)(harness.Helm(r.t, "", append([]string{"template", "shop", harness.Chart, "-n", r.namespace}, flags...)...))
+	head := regexp.MustCompile(`apiVersion: (\S+)\nkind: (\w+)\nmetadata:\n  name: "(\S+)"`)
+	for object := range strings.SplitSeq(out, "\n---") {
+		is := head.FindStringSubmatch(object)
+		group := strings.Replace("/apis/"+is[1], "/apis/v1", "/api/v1", 1)
+		plural := strings.Replace(strings.ToLower(is[2])+"s", "policys", "policies", 1)
+		path := fmt.Sprintf("%s/namespaces/%s/%s/%s?fieldManager=test", group, r.namespace, plural, is[3])
+		refused = errors.Join(refused, r.Call("PATCH", path, object, nil))
+	}
+	return refused
+}
+
+// chartIsOnlyRendered: no rendering replaces the password, or creates a second cluster.
 func chartIsOnlyRendered(r *release) {
-	sync := func(values string) (refused error) {
-		out := harness.OK[string](r.t)(harness.Helm(r.t, "", "template", "shop", harness.Chart, "-n", r.namespace, "--set", "replicaCount=1,auth.token.type=simple,"+cheapLogins+values))
-		head := regexp.MustCompile(`apiVersion: (\S+)\nkind: (\w+)\nmetadata:\n  name: "(\S+)"`)
-		for object := range strings.SplitSeq(out, "\n---") {
-			is := head.FindStringSubmatch(object)
-			group := strings.Replace("/apis/"+is[1], "/apis/v1", "/api/v1", 1)
-			path := fmt.Sprintf("%s/namespaces/%s/%ss/%s?fieldManager=test", group, r.namespace, strings.ToLower(is[2]), is[3])
-			refused = errors.Join(refused, r.Call("PATCH", path, object, nil))
-		}
-		return refused
+	sync := func(values string) error {
+		return r.applyRendered("--set", "replicaCount=1,auth.token.type=simple,"+cheapLogins+values)
 	}
 	harness.Fine(r.t, sync(""))
 	r.awaitJob("init")
@@ -186,13 +193,19 @@ func chartIsOnlyRendered(r *release) {
 	r.write("with the first password")
 }
 
-// chartUpgradesFromTheRelease begins with the chart of the commit in .ci/released.
-func chartUpgradesFromTheRelease(r *release) {
-	t, old := r.t, filepath.Join(r.t.TempDir(), "etch.tgz")
+// releasedChart packs the chart of the commit in .ci/released.
+func releasedChart(t *testing.T) string {
+	chart := filepath.Join(t.TempDir(), "etch.tgz")
 	commit := strings.TrimSpace(harness.FileText(t, harness.Repository+"/.ci/released"))
-	if out, err := exec.Command("git", "-C", harness.Repository, "archive", "--prefix=etch/", "-o", old, commit+":packaging/chart").CombinedOutput(); err != nil {
+	if out, err := exec.Command("git", "-C", harness.Repository, "archive", "--prefix=etch/", "-o", chart, commit+":packaging/chart").CombinedOutput(); err != nil {
 		t.Skipf("the checkout lacks %s: %s", commit, out)
 	}
+	return chart
+}
+
+// chartUpgradesFromTheRelease begins with the previous chart, and a certificate of the user's.
+func chartUpgradesFromTheRelease(r *release) {
+	t, old := r.t, releasedChart(r.t)
 	r.putCertificate("peer")
 	harness.Fine(t, r.apply(old, cheapLogins, `commonLabels.app\.kubernetes\.io/name=store,auth.peer.secureTransport=true,auth.peer.enableAuthentication=true,auth.peer.existingSecret=peer`))
 	r.awaitJob("init")

@@ -23,12 +23,12 @@ const (
 func TestChartGuards(t *testing.T) {
 	harness.SkipUnlessNightly(t, "it needs a second API server")
 	t.Parallel()
-	k := harness.StartKubernetes(t, harness.StartServer(t, "etch"))
-	k.StartControllers(t)
+	k := harness.StartKubernetesForChart(t)
 	for name, run := range map[string]func(*release){
 		"policy": guardsPolicy, "no-volumes": guardsNoVolumes, "shrink": guardsShrink, "first": guardsFirstInstall,
 		"subchart": guardsSubchart, "orphans": guardsOrphans, "requests": guardsRequests, "names": guardsNames,
-		"pod-down": guardsPodDown, "opening": guardsOpening, "uninstall": guardsUninstall,
+		"pod-down": guardsPodDown, "opening": guardsOpening, "uninstall": guardsUninstall, "peer-policy": guardsPeerPolicy,
+		"new": guardsNewRelease, "own-choice": guardsOwnChoice, "old": guardsOldRelease, "rollout": guardsStoppedRollout,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -86,7 +86,7 @@ func (r *release) hasInitJob() {
 }
 
 func guardsPolicy(r *release) {
-	policies := "/apis/networking.k8s.io/v1/namespaces/policy/networkpolicies"
+	policies := r.policies()
 	staysClosed := func(values ...string) {
 		r.t.Helper()
 		if harness.Fine(r.t, r.apply(harness.Chart, values...)); strings.Contains(r.text(policies), `"port"`) {

@@ -95,6 +95,10 @@ func TestChartRenders(t *testing.T) {
 	if strings.Count(own, "name: POD_NAME") != 1 || strings.Contains(own, "ETCD_AUTO_JOIN_INIT") {
 		t.Error("POD_NAME is there twice, or members with a disk found clusters by themselves")
 	}
+	harness.HasParts(t, "the defaults", given, "rollingUpdate:\n      partition: 0", `name: "shop-etcd-peer-port"`)
+	if strings.Contains(given, "https://") || strings.Contains(given, "COMPACTION") {
+		t.Error("without `lookup`, a release counts as new")
+	}
 	if !strings.Contains(given, "startupProbe:") {
 		t.Error("the liveness probe would kill a member that loads a large database")
 	}
@@ -115,6 +119,7 @@ func TestChart(t *testing.T) {
 		"once":     chartFoundsOnce,
 		"rollback": chartRollsBack,
 		"released": chartUpgradesFromTheRelease,
+		"defaults": chartHasSafeDefaults,
 	})
 }
 
@@ -126,6 +131,8 @@ func TestChartChanges(t *testing.T) {
 		"no-volumes":    chartHasNoVolumes,
 		"rendered":      chartIsOnlyRendered,
 		"read-replicas": chartHasReadReplicas,
+		"old-defaults":  chartKeepsOldDefaults,
+		"rendered-tls":  chartIsRenderedWithSafeValues,
 	})
 }
 
@@ -138,19 +145,25 @@ func runReleases(t *testing.T, runs map[string]func(*release)) {
 		harness.Installed(t, program)
 	}
 	harness.OldEtcd(t, "3.6")
+	harness.StatefulSetController(t)
 	if !hasImage(t) {
 		return
 	}
 	network, ours := newPodNetwork(t), imageContainer(t)
 	bitnami := ours.clone()
 	bitnami.Volumes["/usr/local/bin/etcd"] = harness.Programs["etcd-3.6"]
-	k := harness.StartKubernetes(t, harness.StartServer(t, "etch"))
-	k.StartControllers(t)
+	released := ours.clone()
+	if program := harness.Programs[harness.ReleasedEtch]; program != "" {
+		released.Volumes["/usr/local/bin/etcd"], released.Volumes["/usr/local/bin/etcdctl"] = program, program
+	}
+	k := harness.StartKubernetesForChart(t)
 	k.Define(t, "monitoring.coreos.com", "ServiceMonitor")
 	k.Define(t, "monitoring.coreos.com", "PrometheusRule")
 	l := startKubelet(t, k, network, func(name string) container {
 		if strings.Contains(name, "bitnami") {
 			return bitnami
+		} else if strings.HasSuffix(name, ":released") {
+			return released
 		}
 		return ours
 	})
@@ -266,9 +279,7 @@ func (r *release) withService(name, what string, use func(context.Context, *clie
 
 // logIn makes the clients root, with the password of the release's Secret.
 func (r *release) logIn() {
-	var secret struct{ Data map[string][]byte }
-	harness.Fine(r.t, r.Call("GET", r.objects()+"/secrets/shop-etcd", nil, &secret))
-	r.access.Username, r.access.Password = "root", string(secret.Data["etcd-root-password"])
+	r.access.Username, r.access.Password = "root", string(r.secret("shop-etcd")["etcd-root-password"])
 }
 
 func (r *release) write(key string) (revision int64) {
@@ -552,7 +563,7 @@ func chartReplacesBitnami(r *release) {
 	stays := func() (state string) {
 		var policies struct {
 			Items []struct {
-				Spec struct{ Ingress, Egress any }
+				Spec struct{ Egress any }
 			}
 		}
 		harness.Fine(t, r.Call("GET", "/apis/networking.k8s.io/v1/namespaces/"+r.namespace+"/networkpolicies?fieldSelector=metadata.name=shop-etcd", nil, &policies))
@@ -578,10 +589,14 @@ func chartReplacesBitnami(r *release) {
 	if after := r.has(3, "by etcd", "during the move"); !maps.Equal(before, after) || stays() != objects {
 		t.Errorf("the members were %x, and are %x; or an object was replaced", before, after)
 	}
+	r.hasSettings("http", "")
+	r.opensOnly(2379)
+	r.admitsOwnPods()
 	if status := r.exec(t, r.members()[0], "etcdctl", "cluster", "status"); strings.Count(status, " etch ") != 3 {
 		t.Error(status)
 	}
 	harness.Fine(t, r.apply(harness.Chart, "commonAnnotations.a=b"))
+	r.hasSettings("http", "")
 	r.loseVolumes(1)
 	r.awaitPods(3, 3)
 	if r.has(3, "by etcd"); stays() != objects {
@@ -607,6 +622,9 @@ func TestCompose(t *testing.T) {
 	harness.Fine(t, json.Unmarshal(harness.OK[[]byte](t)(config.Output()), &project))
 	network, image, containers, names := newPodNetwork(t), imageContainer(t), map[string]container{}, map[string][]string{}
 	for name, service := range project.Services {
+		if !slices.Contains(service.Command, "--auto-compaction-retention=1h") {
+			t.Errorf("%s never compacts", name)
+		}
 		c, address := image.clone(), ""
 		c.Network, address = network.attach(t)
 		c.Hostname, c.Args = service.Hostname, slices.Concat([]string{c.path(t, service.Command[0])}, service.Command[1:])

@@ -299,9 +299,12 @@ func (p pod) probe(probe *podProbe, address string) int {
 	return response.StatusCode
 }
 
-// prepare makes the container of a pod. It fails while an object is missing that the pod names.
+// prepare makes the container of a pod. It fails while an object is missing that the pod names, and for the tag `missing`.
 func (l *kubelet) prepare(p pod, address string) (container, error) {
 	spec := p.Spec.Containers[0]
+	if strings.HasSuffix(spec.Image, ":missing") {
+		return container{}, fmt.Errorf("there is no image %s", spec.Image)
+	}
 	c, variables := l.images(spec.Image).clone(), map[string]string{}
 	volumes, err := l.volumes(p)
 	for _, source := range spec.EnvFrom {

@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"time"
@@ -39,8 +40,8 @@ spec:
 // nodeRelease is the release `shop`.
 type nodeRelease struct {
 	*nodeCluster
-	// The arguments of `helm install` and `helm upgrade`.
-	arguments string
+	// The file with emulatedValues, and the arguments of `helm install` and `helm upgrade`.
+	values, arguments string
 	// The revisions of the acknowledged puts, by key.
 	written map[string]int64
 }
@@ -52,8 +53,10 @@ func (c *nodeCluster) runsChart() {
 	r.whileWriting(r.replacesVolume)
 	r.whileWriting(r.upgrades)
 	r.restartsFrozenMember()
-	c.must("helm uninstall shop")
-	c.await("kubectl get pods -o name", "")
+	r.uninstalls()
+	r.upgradesFromTheRelease()
+	r.uninstalls()
+	r.movesFromBitnami()
 }
 
 func (c *nodeCluster) newRelease() *nodeRelease {
@@ -61,14 +64,15 @@ func (c *nodeCluster) newRelease() *nodeRelease {
 	if chart == "" {
 		chart = shippedFile(c.t, "etch-*.tgz")
 	}
-	arguments := fmt.Sprintf("shop %q -f %s --wait --timeout 15m", chart, harness.File(c.t, c.dir, "values.yaml", emulatedValues))
-	return &nodeRelease{c, arguments, map[string]int64{}}
+	values := harness.File(c.t, c.dir, "values.yaml", emulatedValues)
+	return &nodeRelease{c, values, fmt.Sprintf("shop %q -f %s --wait --timeout 15m", chart, values), map[string]int64{}}
 }
 
 func (r *nodeRelease) prepare() {
 	r.m1.must("systemd-run -u kube-proxy /mnt/kube-proxy --kubeconfig=/etc/kubernetes/super-admin.conf --iptables-sync-period=1h")
 	r.must("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
-	for i := range 4 {
+	// Each of the three installations needs three volumes, and one volume is replaced.
+	for i := range 10 {
 		// Only the pod's fsGroup lets a member write there.
 		r.m1.must(fmt.Sprint("mkdir -m 700 /srv/volume-", i))
 		r.must("kubectl create -f " + harness.File(r.t, r.dir, "volume.yaml", fmt.Sprintf(localVolume, i)))
@@ -76,12 +80,62 @@ func (r *nodeRelease) prepare() {
 }
 
 func (r *nodeRelease) installs() {
+	// The node's clock falls behind, so the node would take the generated certificate for not yet valid.
+	r.m1.must(fmt.Sprint("date -s @", time.Now().Add(time.Minute).Unix()))
 	r.must("helm install " + r.arguments)
 	r.expectHealthy("0 0 0")
+	r.expectPeers("https")
 	process := "/proc/" + r.process("shop-etcd-0")
 	r.m1.expect("awk '/^(Uid|CapEff|NoNewPrivs|Seccomp):/ { print $2 }' "+process+"/status", "1001\n0000000000000000\n1\n2")
 	r.m1.must("grep '^[^ ]* / [^ ]* ro,' " + process + "/mounts")
 	r.m1.await(`curl -sS -m 10 -d '{"key": "YQ=="}' http://` + r.service() + "/v3/kv/range | grep 'user name is empty'")
+}
+
+// expectPeers wants the peer ports of all pods to have this scheme.
+func (r *nodeRelease) expectPeers(scheme string) {
+	r.t.Helper()
+	r.await(memberPods+`'{..env[?(@.name=="ETCD_LISTEN_PEER_URLS")].value}'`, strings.TrimSpace(strings.Repeat(scheme+"://0.0.0.0:2380 ", 3)))
+}
+
+// uninstalls also deletes the data.
+func (r *nodeRelease) uninstalls() {
+	r.must("helm uninstall shop")
+	r.await("kubectl get pods -o name", "")
+	r.must("kubectl delete pvc --all && kubectl delete --ignore-not-found secret/shop-etcd configmap/shop-etcd-{founding,default-variables}")
+	clear(r.written)
+}
+
+// upgradesFromTheRelease begins with a default release of the previous chart, which must keep its peer URLs.
+func (r *nodeRelease) upgradesFromTheRelease() {
+	r.must(fmt.Sprintf("helm install shop %s -f %s --wait --timeout 15m --set image.tag=%s", releasedChart(r.t), r.values, r.imageTag()))
+	r.expectHealthy("0 0 0")
+	r.whileWriting(r.upgrades)
+	r.expectPeers("http")
+	r.must("kubectl get networkpolicy shop-etcd-peer-port")
+}
+
+func (r *nodeRelease) imageTag() string {
+	return r.m1.must("ctr -n k8s.io images list -q | sed -n 's|^localhost/etch:||p'")
+}
+
+// movesFromBitnami begins with etcd 3.6 under the stand-in for Bitnami's chart. That image has none of Bitnami's scripts.
+func (r *nodeRelease) movesFromBitnami() {
+	r.m1.must("ctr -n k8s.io images import etcd-image.tar && ctr -n k8s.io images tag " + nodeEtcdImage + " docker.io/bitnamilegacy/etcd:3.6.4")
+	r.must(fmt.Sprintf("helm install shop %s -f %s --set replicaCount=3,auth.rbac.rootPassword=secret,podLabels.of=bitnami,"+
+		"customReadinessProbe.httpGet.path=/readyz,customReadinessProbe.httpGet.port=2379,customReadinessProbe.timeoutSeconds=10",
+		harness.OK[string](r.t)(filepath.Abs("testdata/bitnami")), r.values))
+	r.must("kubectl delete pvc shop-etcd-snapshotter")
+	r.await(memberPods+"{..containerStatuses[0].ready}", "true true true")
+	client := r.connect(r.service())
+	defer client.Close()
+	r.retry("enabling authentication", func() error {
+		client.UserAdd(harness.Timeout(), "root", "secret")
+		client.UserGrantRole(harness.Timeout(), "root", "root")
+		_, err := client.AuthEnable(harness.Timeout())
+		return err
+	})
+	r.whileWriting(func() { r.must("helm upgrade " + r.arguments + " --wait-for-jobs") })
+	r.expectPeers("http")
 }
 
 // process returns the ID of a pod's server on the node.
@@ -176,7 +230,7 @@ func (r *nodeRelease) replacesVolume() {
 func (r *nodeRelease) upgrades() {
 	const ids = "kubectl exec shop-etcd-0 -c etcd -- etcdctl cluster status | awk '/ etch / { print $1, $2 }'"
 	before := r.must(ids)
-	r.must("helm upgrade " + r.arguments + " --set resources.limits.memory=256Mi")
+	r.must("helm upgrade " + r.arguments + " --rollback-on-failure --set resources.limits.memory=256Mi")
 	r.await(memberPods+"{..spec.containers[0].resources.limits.memory}", "256Mi 256Mi 256Mi")
 	r.await(ids, before)
 }

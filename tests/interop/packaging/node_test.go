@@ -38,15 +38,20 @@ var (
 	otherNodes  = regexp.MustCompile(`,(cp\d=)?https://10\.0\.0\.1[23]:\d+`)
 )
 
-// kubernetesBlock returns the first code block of docs/operators/kubernetes.md that has this text, for the single node m1.
-func kubernetesBlock(t *testing.T, text string) string {
-	for _, block := range fencedBlock.FindAllStringSubmatch(docsFile(t, "operators/kubernetes.md"), -1) {
+// manualBlock returns the first code block of a page that has this text.
+func manualBlock(t *testing.T, page, text string) string {
+	for _, block := range fencedBlock.FindAllStringSubmatch(docsFile(t, page), -1) {
 		if strings.Contains(block[1], text) {
-			return strings.ReplaceAll(otherNodes.ReplaceAllString(block[1], ""), "cp1", "m1")
+			return block[1]
 		}
 	}
-	t.Fatalf("docs/operators/kubernetes.md has no code block with %q", text)
+	t.Fatalf("docs/%s has no code block with %q", page, text)
 	return ""
+}
+
+// kubernetesBlock returns that block of docs/operators/kubernetes.md, for the single node m1.
+func kubernetesBlock(t *testing.T, text string) string {
+	return strings.ReplaceAll(otherNodes.ReplaceAllString(manualBlock(t, "operators/kubernetes.md", text), ""), "cp1", "m1")
 }
 
 // kubeadmImage returns the name under which the manual copies the image to a registry.

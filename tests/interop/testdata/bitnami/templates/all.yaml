@@ -55,7 +55,7 @@ spec:
             {runAsUser: 1001, runAsNonRoot: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           ports: [{name: client, containerPort: 2379}, {name: peer, containerPort: 2380}]
           resources: {limits: {cpu: 375m, memory: 384Mi}}
-          readinessProbe: {exec: {command: [/opt/bitnami/scripts/etcd/healthcheck.sh]}}
+          readinessProbe: {{ .Values.customReadinessProbe | default (dict "exec" (dict "command" (list "/opt/bitnami/scripts/etcd/healthcheck.sh"))) | toJson }}
           volumeMounts:
             - {name: data, mountPath: /bitnami/etcd}
             - {name: etcd-jwt-token, mountPath: /opt/bitnami/etcd/certs/token}
