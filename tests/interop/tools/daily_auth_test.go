@@ -133,3 +133,18 @@ func TestDailyAuthApplyInterruptsNothing(t *testing.T) {
 		d.ctl(asRoot+"role list", 0, "z")
 	})
 }
+
+// The requests go to different members, and each change outdates the caller's signed token.
+func TestDailyAuthApplyOnACluster(t *testing.T) {
+	harness.SkipUnlessNightly(t, "starts three members")
+	t.Parallel()
+	private, public, _ := harness.KeyFiles(t, "ES256")
+	c := harness.RunCluster(t, []string{"etch", "etcd", "etch"}, "--bcrypt-cost=4", "--auth-token=jwt,sign-method=ES256,pub-key="+public+",priv-key="+private)
+	d := desk{T: t, server: c.Members[0]}
+	d.enableAuth()
+	flags := asRoot + "--endpoints=" + strings.Join(c.Endpoints(), ",") + " "
+	d.apply(flags, usersFile, 0, "Done: 12 change(s).")
+	changed := strings.ReplaceAll(usersFile, "readwrite", "read")
+	d.apply(flags, changed, 0, "Done: 2 change(s).")
+	d.prints(flags+"auth export", changed)
+}

@@ -72,10 +72,15 @@ func (d desk) relay(see func(piece []byte)) (flag string, relay *harness.Relay) 
 
 // meanwhile returns a flag with which act runs just before the command gets the first response that contains text.
 func (d desk) meanwhile(text string, act func()) string {
-	var once sync.Once
+	var mu sync.Mutex
+	var seen []byte
+	act = sync.OnceFunc(act)
 	flag, _ := d.relay(func(piece []byte) {
-		if bytes.Contains(piece, []byte(text)) {
-			once.Do(act)
+		mu.Lock()
+		defer mu.Unlock()
+		// The text can begin in the previous piece.
+		if seen = append(seen[max(0, len(seen)-len(text)):], piece...); bytes.Contains(seen, []byte(text)) {
+			act()
 		}
 	})
 	return flag

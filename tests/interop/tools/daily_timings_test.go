@@ -48,7 +48,7 @@ func TestDailyTimings(t *testing.T) {
 				link.Start(t)
 				for _, line := range []string{
 					"import keys", "import keys", "ls", "ls k/", "ls k/tenant-00000/", "history --prefix k/ --since 1", "put k/a b --ttl 1h",
-					"put k/b b --if-revision 0", "get k/a --raw", "get k/a --wait", "watch k/ --prefix --initial -- false",
+					"put k/b b --if-revision 0", "get k/a --raw", "get k/a --wait", "watch k/ --prefix --initial -- /bin/false",
 					"auth apply users", "auth apply users", "auth export", "import config --prefix k/ --overwrite --delete-extra",
 				} {
 					cmd := harness.FileCommand(t, s, "ctl --endpoints "+link.Listen+" "+line)
@@ -59,7 +59,8 @@ func TestDailyTimings(t *testing.T) {
 					if err := cmd.Run(); (err != nil) != strings.HasSuffix(line, "false") {
 						t.Errorf("%s: %v", line, err)
 					}
-					t.Logf("%7.2f s %6d requests %8d kB  %s", time.Since(began).Seconds(), requestsOf(t, s)-requests, received.Load()/1000, line)
+					took, cpu := time.Since(began), cmd.ProcessState.UserTime()+cmd.ProcessState.SystemTime()
+					t.Logf("%7.2f s %7.2f s of CPU %6d requests %8d kB  %s", took.Seconds(), cpu.Seconds(), requestsOf(t, s)-requests, received.Load()/1000, line)
 				}
 			})
 		}

@@ -120,9 +120,11 @@ fn list(
 /// must stay in the imported directory, because a commit could otherwise publish any local file.
 fn resolve(parents: &[PathBuf], path: &Path) -> anyhow::Result<Option<PathBuf>> {
     let real = fs::canonicalize(parents[0].join(path))?;
-    let is_inside =
-        real.strip_prefix(&parents[0]).is_ok_and(|inner| inner.iter().all(|part| part != ".git"));
-    ensure!(is_inside, "the link leads out of the directory, or into .git");
+    // The files of a mounted ConfigMap are links into a directory whose name begins with two dots.
+    let is_hidden = |name: &[u8]| name.starts_with(b".") && !name.starts_with(b"..");
+    let inner = real.strip_prefix(&parents[0]);
+    let is_inside = inner.is_ok_and(|inner| !inner.iter().any(|name| is_hidden(name.as_bytes())));
+    ensure!(is_inside, "the link leads out of the directory, or to a hidden file");
     ensure!(!parents.contains(&real), "the link leads to a directory that contains the link");
     let metadata = fs::metadata(&real)?;
     if !metadata.is_dir() && !metadata.is_file() {
