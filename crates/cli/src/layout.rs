@@ -58,10 +58,11 @@ pub(crate) fn entry(name: &str, description: &str) -> String {
     format!("{}\n{}", name.trim_end(), hang(&" ".repeat(10), description, text_width()))
 }
 
-/// Wraps the long lines of a help text, and keeps their indentation.
+/// Wraps the long lines of a help text, and keeps their indentation or their second column.
 pub fn paragraphs(text: &str) -> String {
     let wrap = |line: &str| {
-        let (indent, words) = line.split_at(line.len() - line.trim_start().len());
+        let gap = line.rfind("  ").filter(|at| *at < text_width() / 2);
+        let (indent, words) = line.split_at(gap.map_or(0, |at| at + 2));
         hang(indent, words, text_width())
     };
     text.split('\n').map(wrap).collect::<Vec<_>>().join("\n")
