@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -438,9 +439,12 @@ func listsTimeOut(t *testing.T) {
 		t.Errorf("%v reads count as failed writes", failed)
 	}
 	endLimit()
+	// Each stop waits for its call, which is slow while the other clients continue.
+	var stopping sync.WaitGroup
 	for _, stop := range stops {
-		stop()
+		stopping.Go(stop)
 	}
+	stopping.Wait()
 	status.shows(t)
 }
 

@@ -120,6 +120,8 @@ func isUnfinished(command string) bool {
 var (
 	// Log lines, and lines that come only if a command had to wait or a member was behind.
 	toolLogLine = regexp.MustCompile(`(?m)^(\{"level":|\d{4}-\S+\t(info|warn)\t|Waiting: |Kept \d+ log entr).*\n?`)
+	// A busy test machine can cause this finding. The match includes its indented advice.
+	cpuFinding = regexp.MustCompile(`(?m)^\S+: the member has waited for a CPU for \d+ % of the last 30 s$(\n  .*)*\n?`)
 	// The manual leaves out the messages of these. Only their exit status counts.
 	systemCommand  = regexp.MustCompile(`^(apt|systemctl (enable|disable)) `)
 	memberListLine = regexp.MustCompile(`(?m)^ETCD_INITIAL_CLUSTER=".*"$`)
@@ -152,6 +154,7 @@ func comparable(command, output string) string {
 		return ""
 	}
 	output = toolLogLine.ReplaceAllString(output, "")
+	output = cpuFinding.ReplaceAllString(output, "")
 	output = memberListLine.ReplaceAllStringFunc(output, func(line string) string {
 		items := strings.FieldsFunc(line, func(r rune) bool { return r == ',' || r == '"' })
 		return strings.Join(slices.Sorted(slices.Values(items)), ",")
