@@ -214,7 +214,8 @@ test('the busiest clients have their period and all their requests, and a refres
       connections: 1,
       watchers: 0,
     };
-    const renews = { ...idle, name: '10.0.0.1', others: countedMs * 0.06, failed: countedMs * 0.02, timeUs: countedMs * 2 };
+    const counts = { others: countedMs * 0.06, failed: countedMs * 0.02, timeUs: countedMs * 2 };
+    const renews = { ...idle, name: '10.0.0.1', ...counts };
     const clients = [{ ...idle, name: '10.0.0.2', watchers: 900 }, renews];
     const prefixes = [{ ...idle, name: btoa('busy/'), reads: countedMs, connections: 0 }];
     return route.fulfill({ json: { countedMs, prefixes, users: [], clients } });
@@ -253,7 +254,8 @@ test('the client with the most requests is first among many watchers, and a colu
   let countedMs = 0;
   await page.route('**/api/top', (route) => {
     countedMs += 1000;
-    const idle = { countedMs, reads: 0, writes: 0, others: 0, failed: 0, events: 0, bytes: 0, timeUs: 0, connections: 1 };
+    const counts = { reads: 0, writes: 0, others: 0, failed: 0, events: 0, bytes: 0, timeUs: 0 };
+    const idle = { countedMs, ...counts, connections: 1 };
     const watchers = Array.from({ length: 12 }, (_, at) => {
       return { ...idle, name: `10.0.1.${at}`, events: countedMs * (at + 1), watchers: 1 };
     });
