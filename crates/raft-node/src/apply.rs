@@ -65,6 +65,7 @@ impl<T: Caller> Node<T> {
             }
         }
         self.applier.enqueue(entries);
+        self.apply_lag.committed(self.now_ms, self.applier.queued_to());
         self.view.set_committed(self.raft.committed());
     }
 
@@ -150,6 +151,7 @@ impl<T: Caller> Node<T> {
         self.view.set_position(Position { index, term, revision: self.state.store().revision() });
         self.report_applied();
         self.lease_changes.applied(index);
+        self.apply_lag.applied(self.now_ms, index);
         let has_begun_term = term == self.raft.term() && self.raft.is_leader();
         if has_begun_term && !self.state.lessor().is_primary() {
             let now_ms = self.now_ms;

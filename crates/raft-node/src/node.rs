@@ -20,6 +20,7 @@ use crate::parts::{
 };
 use crate::pending::Pending;
 use crate::policy::ack_filter::AckFilter;
+use crate::policy::apply_lag::ApplyLag;
 use crate::policy::avoid_leadership::AvoidLeadership;
 use crate::policy::fast_election::FastElection;
 use crate::policy::group_commit::GroupCommit;
@@ -88,6 +89,7 @@ pub struct Node<T> {
 
     // Policies.
     pub(crate) group_commit: GroupCommit,
+    pub(crate) apply_lag: ApplyLag,
     pub(crate) ack_filter: AckFilter,
     pub(crate) retention: Retention,
     pub(crate) snapshot_backoff: SnapshotBackoff,
@@ -159,6 +161,7 @@ impl<T: Caller> Node<T> {
             view,
             outbox: Outbox::new(),
             group_commit: GroupCommit::default(),
+            apply_lag: ApplyLag::default(),
             ack_filter: AckFilter::new(config.heartbeat_ms),
             retention: Retention::default(),
             snapshot_backoff: SnapshotBackoff::default(),

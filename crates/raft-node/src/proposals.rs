@@ -225,6 +225,7 @@ impl<T: Caller> Node<T> {
             && !self.raft.is_transferring_leadership()
             && self.raft.uncommitted_bytes() < UNCOMMITTED_BYTES_MAX.min(self.memory.uncommitted())
             && has_room
+            && !self.apply_lag.holds_proposals(self.now_ms, self.config.election_ms)
             && !self.disk_hangs()
     }
 

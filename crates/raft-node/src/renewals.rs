@@ -6,6 +6,7 @@
 //! Within the *renewal window*, that thread confirms a live lease at once. Every other renewal
 //! waits for a read-index round, and for committed entries that grant or revoke its lease. No lease
 //! expires while a renewal waits for a majority, because other renewals may be queued behind it.
+//! The driver also holds the expiry while renewals may be unread (`Lessor::set_read_up_to`).
 //!
 //! When a lease expires, the leader proposes its revocation ahead of the waiting writes. A new
 //! leader gives each lease its whole TTL again, unless the feature gate `LeaseCheckpoint` is on. It

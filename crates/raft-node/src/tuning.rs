@@ -8,6 +8,8 @@ pub const PENDING_PROPOSALS_MAX: usize = 100_000;
 /// A leader appends no proposals while this much of its log is uncommitted. They wait in the queue instead, where they
 /// are dropped when their calls end and so do not delay later ones.
 pub const UNCOMMITTED_BYTES_MAX: usize = 32 << 20;
+/// A leader appends no proposals while a committed entry has waited longer than this to be applied.
+pub const APPLY_LAG_MAX_MS: u64 = 100;
 /// How long proposals wait for the previous batch to commit. Members may be far apart, and then batches must overlap.
 pub const GROUP_COMMIT_WAIT_MAX_MS: u64 = 2;
 

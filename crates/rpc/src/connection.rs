@@ -22,6 +22,7 @@ use crate::flood::{FloodDetector, Verdict};
 use crate::intake::Intake;
 use crate::limits::Limits;
 use crate::quantum::{LONG_QUANTUM_BYTES, QUANTUM, Quantum};
+use crate::read_turns::ReadTurn;
 use crate::shared::{Open, Shared};
 use crate::sniff::PREFACE;
 use crate::stop::Stage;
@@ -81,6 +82,8 @@ where
         flood: FloodDetector::new(&limits, now()),
         paused: false,
         turn_read: 0,
+        read_turn: ReadTurn::default(),
+        yielded: None,
         clock: Clock::new(),
         has_input_ended: false,
     };
@@ -159,6 +162,9 @@ struct Connection<IO, H> {
     paused: bool,
     /// The number of bytes read in this iteration of the event loop.
     turn_read: usize,
+    read_turn: ReadTurn,
+    /// When the last quantum of large responses began, if the connection has yielded at its end.
+    yielded: Option<Instant>,
     clock: Clock,
     ending: Ending,
     /// The client has closed its sending side.
@@ -198,7 +204,8 @@ where
         self.turn_read = 0;
         // The handshake may have read further frames.
         let mut over = self.take_in();
-        while over.is_none() && !self.paused {
+        let may_read = !self.paused && self.read_turn.poll(cx).is_ready();
+        while over.is_none() && may_read {
             if self.turn_read >= self.shared.limits.read_per_turn {
                 yield_to_others(cx);
                 break;
@@ -241,18 +248,21 @@ where
 
     /// Writes pending output, and returns whether all was written.
     fn write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
-        let wire = &mut self.wire;
+        let (wire, yielded) = (&mut self.wire, &mut self.yielded);
         self.shared.mux_no_wake(|mux| {
             if std::mem::take(&mut mux.has_sent_small) {
                 QUANTUM.with_borrow_mut(Quantum::small_sent);
             }
             mux.resume_waiting();
+            let previous = yielded.take();
             if !mux.wants_to_send_large() {
                 return write(wire, mux, 0, cx);
             }
-            let quantum = QUANTUM.with_borrow_mut(|quantum| quantum.begin(now()));
+            let now = now();
+            let quantum = QUANTUM.with_borrow_mut(|quantum| quantum.begin(now, previous));
             let written = write(wire, mux, quantum, cx)?;
             if written && mux.wants_to_send_large() {
+                *yielded = Some(now);
                 yield_to_others(cx);
             }
             Ok(written)
@@ -295,6 +305,7 @@ where
         let now = now();
         if self.turn_read > 0 {
             self.clock.heard(now);
+            self.read_turn.record(now, self.turn_read);
         }
         let calls = self.shared.calls();
         let flood = &mut self.flood;

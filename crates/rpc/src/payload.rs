@@ -42,6 +42,9 @@ pub trait PayloadSource {
     fn poll_ready(&mut self, _max: usize, _cx: &Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
+
+    /// Called when an in-process caller has converted the message, and only its sending remains.
+    fn converted(&mut self) {}
 }
 
 /// A response message that has been collected into one contiguous buffer.

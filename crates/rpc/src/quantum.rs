@@ -20,6 +20,9 @@ pub(crate) const LONG_QUANTUM_BYTES: usize = 512 << 10;
 const SHORT_QUANTUM_BYTES: usize = 64 << 10;
 /// How long [`SHORT_QUANTUM_BYTES`] applies after a small response was sent.
 const SHORT_QUANTUM_PERIOD: Duration = Duration::from_millis(10);
+/// A connection that has waited this long for its next quantum gets a long one. Small responses then wait much longer
+/// for other work, and short quanta would only keep a list from finishing in time.
+const LONG_ROUND: Duration = Duration::from_millis(10);
 
 thread_local! {
     /// The write budget is chosen per thread, because a thread's connections compete for the same
@@ -43,13 +46,15 @@ impl Quantum {
         self.has_sent_small = true;
     }
 
-    /// Starts a quantum and returns how many bytes the connection may write before it yields.
-    pub(crate) fn begin(&mut self, now: Instant) -> usize {
+    /// Starts a quantum and returns how many bytes the connection may write before it yields. `yielded` is when
+    /// the connection's previous quantum began, if the connection has only waited for the thread since then.
+    pub(crate) fn begin(&mut self, now: Instant, yielded: Option<Instant>) -> usize {
         if mem::take(&mut self.has_sent_small) {
             self.short_until = Some(now + SHORT_QUANTUM_PERIOD);
         }
         let is_short = self.short_until.is_some_and(|until| now < until);
-        if is_short { SHORT_QUANTUM_BYTES } else { LONG_QUANTUM_BYTES }
+        let is_starved = yielded.is_some_and(|at| now - at > LONG_ROUND);
+        if is_short && !is_starved { SHORT_QUANTUM_BYTES } else { LONG_QUANTUM_BYTES }
     }
 }
 
@@ -61,10 +66,12 @@ mod tests {
     fn the_quantum_is_short_only_for_a_period_after_a_small_response() {
         let mut quantum = Quantum::default();
         let start = Instant::now();
-        assert_eq!(quantum.begin(start), LONG_QUANTUM_BYTES);
+        assert_eq!(quantum.begin(start, None), LONG_QUANTUM_BYTES);
         quantum.small_sent();
-        assert_eq!(quantum.begin(start), SHORT_QUANTUM_BYTES);
-        assert_eq!(quantum.begin(start + SHORT_QUANTUM_PERIOD / 2), SHORT_QUANTUM_BYTES);
-        assert_eq!(quantum.begin(start + SHORT_QUANTUM_PERIOD), LONG_QUANTUM_BYTES);
+        assert_eq!(quantum.begin(start, None), SHORT_QUANTUM_BYTES);
+        assert_eq!(quantum.begin(start + SHORT_QUANTUM_PERIOD / 2, None), SHORT_QUANTUM_BYTES);
+        assert_eq!(quantum.begin(start + SHORT_QUANTUM_PERIOD, None), LONG_QUANTUM_BYTES);
+        quantum.small_sent();
+        assert_eq!(quantum.begin(start + 2 * LONG_ROUND, Some(start)), LONG_QUANTUM_BYTES);
     }
 }

@@ -394,15 +394,24 @@ pub fn memory_shares(config: &Config) -> MemoryShares {
 pub fn limits(config: &Config) -> Limits {
     // gRPC encodes message lengths in 32 bits.
     let largest = config.max_request_bytes.min(u32::MAX.into()) as usize;
+    let usual = Limits::for_messages(largest + (512 << 10));
+    let uploads = memory::share_of_uploads(config.memory_limit);
+    // A stalled upload gives up its permits, and keeps its bytes. The threads refuse such bytes before those exceed
+    // the memory, but one connection can still have all that flow control allows.
+    let threads = etch_os::threads::network(config.threads.into());
+    let partial_bytes = memory_shares(config).0 / (2 * threads);
+    let one_connection =
+        uploads + usual.initial_connection_window as usize + 2 * usual.max_recv_message;
     Limits {
+        max_partial_bytes_all: partial_bytes.max(one_connection).min(usual.max_partial_bytes_all),
         max_concurrent_streams: config
             .max_concurrent_streams
             .min(Limits::default().max_concurrent_streams),
         keepalive_min_time: config.grpc_keepalive_min_time,
         keepalive_interval: Some(config.grpc_keepalive_interval).filter(|t| !t.is_zero()),
         keepalive_timeout: config.grpc_keepalive_timeout,
-        admitted_in_process: Permits::new(memory::share_of_uploads(config.memory_limit)),
-        ..Limits::for_messages(largest + (512 << 10))
+        admitted_in_process: Permits::new(uploads),
+        ..usual
     }
 }
 

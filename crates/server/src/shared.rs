@@ -1,5 +1,6 @@
 //! The state that all network threads share for their clients' calls.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -132,6 +133,10 @@ pub struct Shared {
     pub vitals: vitals::VitalsInputs,
     /// Detects that the client ports do not answer.
     pub watchdog: Watchdog,
+    /// For each network thread, the time up to which it has read its sockets.
+    pub read_up_to_ms: Mutex<BTreeMap<usize, u64>>,
+    /// The bytes of the writes that wait unstarted on all network threads.
+    pub waiting_write_bytes: Arc<AtomicU64>,
     monitored: Mutex<MonitorResults>,
     /// When the last survey for a client ended, and its result in JSON. It is locked while such a survey runs.
     pub last_survey: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
@@ -181,6 +186,8 @@ impl Shared {
             slow: RecentSlowRequests::default(),
             vitals: vitals::VitalsInputs::default(),
             watchdog: Watchdog::default(),
+            read_up_to_ms: Mutex::default(),
+            waiting_write_bytes: Arc::default(),
             monitored: Mutex::default(),
             last_survey: tokio::sync::Mutex::default(),
             clients: Clients::new(stop_limits(config)),

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// How often an idle thread or acceptor reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,14 +46,6 @@ impl Reporter {
     pub fn report(&self) {
         self.watchdog.times()[self.index] = Instant::now();
     }
-
-    /// Reports for as long as the calling thread runs its tasks. Never returns.
-    pub async fn keep_reporting(self) {
-        loop {
-            self.report();
-            sleep(REPORT_INTERVAL).await;
-        }
-    }
 }
 
 #[cfg(test)]
@@ -63,9 +55,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_stalled_thread_is_found_beside_a_working_thread() {
         let watchdog = Watchdog::default();
-        tokio::spawn(watchdog.add().keep_reporting());
-        let stalled = watchdog.add();
-        sleep(REPORT_INTERVAL * 30).await;
+        let (working, stalled) = (watchdog.add(), watchdog.add());
+        tokio::time::sleep(REPORT_INTERVAL * 30).await;
+        working.report();
         assert_eq!(watchdog.longest_stall(), REPORT_INTERVAL * 29);
         stalled.report();
         assert_eq!(watchdog.longest_stall(), Duration::ZERO);

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
-use futures_util::FutureExt as _;
 use rustls::server::Acceptor as Hello;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
@@ -116,13 +116,21 @@ impl Acceptor {
         let refused = Refused { server_name, ..refused };
         // Wait for the files first, so that a slow volume does not hold up a turn.
         let loaded = self.files.fresh().await;
-        let turn = limiter.first_turn().await;
-        // Do no cryptography for a client that has left meanwhile. After 250 ms, a gRPC client also
+        // Do no cryptography for a client that leaves meanwhile. After 250 ms, a gRPC client also
         // tries its next endpoint, and closes the slower connection.
-        let next_byte = match start.io.read_u8().now_or_never().transpose() {
-            Ok(byte) => byte,
-            Err(error) => return Err(refused.by_io(&error)),
+        let mut next_byte = None;
+        let mut turn = pin!(limiter.first_turn(remote.map(|remote| remote.ip())));
+        let turn = loop {
+            tokio::select! {
+                biased;
+                byte = start.io.read_u8(), if next_byte.is_none() => match byte {
+                    Ok(byte) => next_byte = Some(byte),
+                    Err(error) => return Err(refused.by_io(&error)),
+                },
+                turn = &mut turn => break turn,
+            }
         };
+        let began = Instant::now();
         // This call already computes the key exchange and the server's signature.
         let accept = start.into_stream_with(Arc::clone(&loaded.config), |connection| {
             if let Some(byte) = next_byte {
@@ -130,7 +138,7 @@ impl Acceptor {
                 let _ = connection.read_tls(&mut [byte].as_slice());
             }
         });
-        let (done, anchor) = limiter.run(turn, pin!(with_anchor(accept))).await;
+        let (done, anchor) = limiter.run(turn, began, pin!(with_anchor(accept))).await;
         let io = match done {
             Ok(io) => io,
             Err(error) => return Err(refused.by_io(&error)),

@@ -9,16 +9,21 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::mem;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use etch_overload::Gate;
 use tokio::sync::{Semaphore, oneshot};
 
 /// The most steps of handshakes that run before the thread polls its sockets again. More than one,
 /// so that a thread with many busy connections still accepts new clients quickly.
 pub(crate) const STEPS_PER_ROUND: usize = 8;
+/// A first step counts as one further step for each such time that it takes. A signature with a large RSA key can take
+/// milliseconds, and every call and every other handshake needs several rounds.
+const STEP_TIME: Duration = Duration::from_micros(500);
 
 /// The handshake limits of one thread.
 #[derive(Clone, Copy, Debug)]
@@ -45,9 +50,11 @@ pub struct HandshakeLimiter {
     open: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
     /// A handshake holds one of these permits for each step.
     turns: Semaphore,
-    /// A new handshake needs one of these permits to wait for `turns`, so that only a few new
+    /// A new handshake needs a place here to wait for `turns`, so that only a few new
     /// handshakes are ahead of any handshake that has begun.
-    first_turns: Semaphore,
+    first_turns: Gate,
+    /// The duration of the last first step.
+    first_step_time: Cell<Duration>,
 }
 
 impl HandshakeLimiter {
@@ -58,7 +65,8 @@ impl HandshakeLimiter {
             next: Cell::new(0),
             open: RefCell::default(),
             turns: Semaphore::new(STEPS_PER_ROUND),
-            first_turns: Semaphore::new(STEPS_PER_ROUND),
+            first_turns: Gate::new(STEPS_PER_ROUND),
+            first_step_time: Cell::default(),
         })
     }
 
@@ -88,35 +96,39 @@ impl HandshakeLimiter {
 
     /// Waits until a new handshake may take its first step. The caller must not wait for the client
     /// while it holds the result.
-    pub(crate) async fn first_turn(&self) -> impl Sized {
-        let _place = self.first_turns.acquire().await;
-        self.turn().await
+    pub(crate) async fn first_turn(&self, from: Option<IpAddr>) -> impl Sized {
+        let _place = self.first_turns.enter(from, None).await;
+        let steps = 1 + self.first_step_time.get().div_duration_f64(STEP_TIME) as usize;
+        self.turn(steps.min(STEPS_PER_ROUND)).await
     }
 
     /// Polls a handshake until it is done. Each poll but the first waits for a turn, because any poll
-    /// may verify the client's certificate. `first_turn` covers the first poll.
+    /// may verify the client's certificate. `first_turn` covers the first step, which has begun at
+    /// `began`, and ends with the first poll.
     pub(crate) async fn run<T>(
         &self,
         first_turn: impl Sized,
+        began: Instant,
         mut handshake: Pin<&mut impl Future<Output = T>>,
     ) -> T {
         let mut step = async || poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
         let mut polled = step().await;
+        self.first_step_time.set(began.elapsed());
         drop(first_turn);
         loop {
             if let Poll::Ready(done) = polled {
                 return done;
             }
             woken().await;
-            let _turn = self.turn().await;
+            let _turn = self.turn(1).await;
             polled = step().await;
         }
     }
 
-    async fn turn(&self) -> impl Sized {
+    async fn turn(&self, steps: usize) -> impl Sized {
         // Acquiring a permit fails only if the semaphore is closed, which never happens. The result is therefore held
         // without being checked.
-        let turn = self.turns.acquire().await;
+        let turn = self.turns.acquire_many(steps as u32).await;
         tokio::task::yield_now().await;
         turn
     }

@@ -188,6 +188,9 @@ impl<H: Handler> JsonHandler<H> {
             let converting = converted_elsewhere(common, endpoint.output, message);
             while_asking(&mut source, converting).await
         };
+        if let Some(source) = &mut source {
+            source.converted();
+        }
         match text {
             Ok(text) => {
                 let mut response = said(json(StatusCode::OK, Vec::new()));

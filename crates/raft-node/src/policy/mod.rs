@@ -3,6 +3,7 @@
 //! Not here: their constants (`tuning`), and acting on the decisions.
 
 pub mod ack_filter;
+pub mod apply_lag;
 pub mod apply_unsynced;
 pub mod avoid_leadership;
 pub mod fast_election;

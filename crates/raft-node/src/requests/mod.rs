@@ -70,7 +70,7 @@ impl Step {
 }
 
 /// A read that needs no entry in the log.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Read {
     /// Keys: [`Frontend::range`].
     Range(pb::RangeRequest),

@@ -1,24 +1,65 @@
-//! Remembers the passwords that bcrypt has accepted, so that further logins of a user are cheap.
+//! Remembers the verdicts of bcrypt, so that a login with the same password is cheap.
 //!
 //! Go's client logs in for each new stream. When a member stops, bcrypt for all its clients would
-//! take longer than their leases last. Only an HMAC of each password is kept, under a random key
-//! that never leaves the process.
+//! take longer than their leases last. After a change of a password, the machines that still have the
+//! old password would take all the time for bcrypt. Only an HMAC of each password is kept, under a
+//! random key that never leaves the process.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aws_lc_rs::hmac::{self, HMAC_SHA256, Key, Tag};
 use aws_lc_rs::rand::SystemRandom;
 
-/// The most passwords that are remembered. Beyond that, all are forgotten.
+/// The most right passwords that are remembered, and the most wrong ones. Beyond that, all of that kind are forgotten.
 const ENTRIES_MAX: usize = 20_000;
 
-/// The passwords that are known to match a stored hash.
+/// A password, and the stored hash to compare it with.
+pub struct Credentials {
+    /// The name of the user.
+    pub user: String,
+    /// The password that the client has sent.
+    pub password: String,
+    /// The user's stored hash, or `None` if there is no such user.
+    pub hashed: Option<Vec<u8>>,
+}
+
+impl Credentials {
+    /// The text of the HMAC. The lengths keep its parts apart.
+    fn message(&self) -> Vec<u8> {
+        let parts = [
+            self.user.as_bytes(),
+            self.hashed.as_deref().unwrap_or_default(),
+            self.password.as_bytes(),
+        ];
+        parts.map(|part| [&part.len().to_le_bytes(), part].concat()).concat()
+    }
+}
+
+/// What is known about a password without bcrypt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Known {
+    /// bcrypt has given this verdict for the same credentials.
+    Checked(bool),
+    /// bcrypt has accepted a different password.
+    Different,
+    /// Nothing is known.
+    Nothing,
+}
+
+/// The passwords that bcrypt has checked.
 pub struct KnownPasswords {
     /// `None` if the system gave no random key. Nothing is remembered then.
     key: Option<Key>,
-    /// The HMAC of each known password. The key is the stored hash, so that a changed password has no entry.
-    tags: Mutex<HashMap<Vec<u8>, Tag>>,
+    tags: Mutex<Tags>,
+}
+
+#[derive(Default)]
+struct Tags {
+    /// The HMAC of each right password. The key is the stored hash, so that a changed password has no entry.
+    right: HashMap<Vec<u8>, Tag>,
+    /// The HMACs of wrong passwords. They include the user's name, so that unknown users differ as known ones do.
+    wrong: HashSet<Vec<u8>>,
 }
 
 impl Default for KnownPasswords {
@@ -28,39 +69,51 @@ impl Default for KnownPasswords {
 }
 
 impl KnownPasswords {
-    /// Compares a password with the known password of a stored hash, in constant time. Returns
-    /// `None` if no password is known for the hash.
+    /// Looks up a password. The comparison with the right password takes constant time.
     ///
-    /// A wrong password makes the member forget the known password. Therefore even clients at many
+    /// A new wrong password makes the member forget the right password. Therefore even clients at many
     /// addresses cannot try passwords faster than bcrypt accepts the user's real logins.
-    pub fn matches(&self, hashed: &[u8], password: &str) -> Option<bool> {
+    pub fn look_up(&self, login: &Credentials) -> Known {
+        let Some(key) = &self.key else { return Known::Nothing };
+        let message = login.message();
+        let as_wrong = hmac::sign(key, &message);
         let mut tags = self.tags();
-        let tag = tags.get(hashed)?;
-        let message = [hashed, password.as_bytes()].concat();
-        let matches = hmac::verify(self.key.as_ref()?, &message, tag.as_ref()).is_ok();
-        if !matches {
-            tags.remove(hashed);
+        if tags.wrong.contains(as_wrong.as_ref()) {
+            return Known::Checked(false);
         }
-        Some(matches)
+        let Some(hashed) = &login.hashed else { return Known::Nothing };
+        let Some(tag) = tags.right.get(hashed) else { return Known::Nothing };
+        if hmac::verify(key, &message, tag.as_ref()).is_ok() {
+            return Known::Checked(true);
+        }
+        tags.right.remove(hashed);
+        Known::Different
     }
 
-    /// Records that bcrypt has accepted the password for this stored hash.
-    pub fn remember(&self, hashed: &[u8], password: &str) {
+    /// Records the verdict of bcrypt.
+    pub fn remember(&self, login: &Credentials, is_right: bool) {
         let Some(key) = &self.key else { return };
-        let tag = hmac::sign(key, &[hashed, password.as_bytes()].concat());
-        let mut tags = self.tags();
-        if tags.len() >= ENTRIES_MAX {
-            tags.clear();
+        let tag = hmac::sign(key, &login.message());
+        let Tags { right, wrong } = &mut *self.tags();
+        if let Some(hashed) = login.hashed.as_ref().filter(|_| is_right) {
+            if right.len() >= ENTRIES_MAX {
+                right.clear();
+            }
+            right.insert(hashed.clone(), tag);
+        } else {
+            if wrong.len() >= ENTRIES_MAX {
+                wrong.clear();
+            }
+            wrong.insert(tag.as_ref().to_vec());
         }
-        tags.insert(hashed.to_vec(), tag);
     }
 
-    /// Returns the number of known passwords.
+    /// Returns the number of known right passwords.
     pub fn count(&self) -> usize {
-        self.tags().len()
+        self.tags().right.len()
     }
 
-    fn tags(&self) -> MutexGuard<'_, HashMap<Vec<u8>, Tag>> {
+    fn tags(&self) -> MutexGuard<'_, Tags> {
         self.tags.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

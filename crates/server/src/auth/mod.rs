@@ -3,7 +3,7 @@
 
 pub mod jwt;
 mod keys;
-mod known;
+pub mod known;
 pub mod password;
 mod throttle;
 

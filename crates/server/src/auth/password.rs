@@ -4,7 +4,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
@@ -12,9 +12,10 @@ use base64::engine::general_purpose::STANDARD;
 use bcrypt::{HashParts, Version};
 use etch_member::background::BackgroundPool;
 use etch_member::thread_group::ThreadGroup;
+use etch_overload::Gate;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::known::KnownPasswords;
+use super::known::{Credentials, Known, KnownPasswords};
 use super::throttle::Throttle;
 
 /// The valid costs of bcrypt.
@@ -56,6 +57,8 @@ impl fmt::Display for PasswordError {
 pub struct Passwords {
     cost: u32,
     pool: BackgroundPool,
+    /// Decides which login gets the pool next.
+    logins: Gate,
     /// The free places in the queue of hashes.
     places: Semaphore,
     /// The unused part of [`LARGE_LOGINS_KIB_MAX`].
@@ -70,13 +73,11 @@ impl Passwords {
     /// Creates the password hasher. `cost` is the value of `--bcrypt-cost`.
     pub fn new(cost: u64, threads: &ThreadGroup) -> Self {
         let cost = if COSTS.contains(&cost) { cost } else { DEFAULT_COST };
+        let jobs = etch_os::threads::password_hashing();
         Self {
             cost: cost as u32,
-            pool: BackgroundPool::with_limit(
-                "password",
-                threads,
-                etch_os::threads::password_hashing(),
-            ),
+            pool: BackgroundPool::with_limit("password", threads, jobs),
+            logins: Gate::new(jobs),
             places: Semaphore::new(MAX_PENDING_HASHES),
             free_kib: Semaphore::new(LARGE_LOGINS_KIB_MAX),
             throttle: Throttle::default(),
@@ -116,8 +117,7 @@ impl Passwords {
         self.run_on_pool(work).await?
     }
 
-    /// Whether the password matches the hash. `hashed` is `None` for an unknown user, which takes as long as a wrong
-    /// password, so that the timing does not reveal which users exist.
+    /// Like [`Passwords::check`], without a deadline or a report.
     pub async fn matches(
         &self,
         user: &str,
@@ -125,48 +125,58 @@ impl Passwords {
         password: String,
         hashed: Option<Vec<u8>>,
     ) -> Result<bool, PasswordError> {
-        self.check(user, from, password, hashed, || {}).await
+        self.check(Credentials { user: user.to_owned(), password, hashed }, from, None, || {}).await
     }
 
-    /// Like [`Passwords::matches`]. Calls `report_wrong` as soon as the client could tell that the
-    /// password is wrong, so that canceling the call does not hide the failure.
+    /// Whether the password matches the hash. An unknown user takes as long as a wrong password, so that the timing
+    /// does not reveal which users exist.
+    ///
+    /// Calls `report_wrong` as soon as the client could tell that the password is wrong, also if the call is
+    /// canceled. A check that has begun is finished, and serves the caller's next attempt.
     pub async fn check(
         &self,
-        user: &str,
+        login: Credentials,
         from: Option<IpAddr>,
-        password: String,
-        hashed: Option<Vec<u8>>,
-        report_wrong: impl Fn(),
+        deadline: Option<Instant>,
+        report_wrong: impl Fn() + Send + 'static,
     ) -> Result<bool, PasswordError> {
         let _place = self.places.try_acquire().map_err(|_| PasswordError::Busy)?;
-        let _memory = self.reserve(user.len() + password.len())?;
+        let _memory = self.reserve(login.user.len() + login.password.len())?;
         let check = async {
-            let attempt = self
-                .throttle
-                .begin(user, from, (&password, &hashed))
-                .await
-                .ok_or(PasswordError::Busy)?;
-            let fail = || {
-                attempt.fail();
-                report_wrong();
+            let attempt = self.throttle.begin(&login.user, from, (&login.password, &login.hashed));
+            let mut attempt = attempt.await.ok_or(PasswordError::Busy)?;
+            let mut settle = move |is_right| {
+                if attempt.settle(is_right) && !is_right {
+                    report_wrong();
+                }
+                is_right
             };
-            let known = hashed.as_ref().and_then(|hashed| self.known.matches(hashed, &password));
-            match known {
-                Some(true) => return Ok(true),
-                // Count the guess now: the missing quick response tells the client that the guess
-                // was wrong, so the client could cancel the call. bcrypt still runs, so that the
-                // duration is the same as for an unknown user.
-                Some(false) => fail(),
-                None => {}
+            match self.known.look_up(&login) {
+                Known::Checked(is_right) => return Ok(settle(is_right)),
+                // The missing quick response tells the client that the guess was wrong. bcrypt still
+                // runs, so that the duration is the same as for an unknown user.
+                Known::Different => _ = settle(false),
+                Known::Nothing => {}
             }
-            let matches = self.compare(password.clone(), hashed.clone()).await?;
-            // A canceled call does not get here. It is not counted, so it must not be remembered.
-            match hashed {
-                Some(hashed) if matches => self.known.remember(&hashed, &password),
-                _ if known.is_none() => fail(),
-                _ => {}
-            }
-            Ok(matches)
+            let place = self.logins.enter(from, deadline).await.ok_or(PasswordError::Busy)?;
+            let hashed = match &login.hashed {
+                Some(hashed) => hashed.clone(),
+                None => self.decoy().await?,
+            };
+            let known = Arc::clone(&self.known);
+            let compare = move || {
+                let _place = place;
+                // Another login may have had the same password checked while this login waited.
+                if let Known::Checked(is_right) = known.look_up(&login) {
+                    return settle(is_right);
+                }
+                let hashed = String::from_utf8(hashed).unwrap_or_default();
+                let matches = bcrypt::verify(&login.password, &hashed).unwrap_or(false);
+                let is_right = matches && login.hashed.is_some();
+                known.remember(&login, is_right);
+                settle(is_right)
+            };
+            self.run_on_pool(compare).await
         };
         tokio::time::timeout(LOGIN_TIMEOUT, check).await.unwrap_or(Err(PasswordError::Busy))
     }
@@ -182,30 +192,13 @@ impl Passwords {
         self.free_kib.try_acquire_many((bytes >> 10) as u32).map_err(|_| PasswordError::Busy)
     }
 
-    async fn compare(
-        &self,
-        password: String,
-        hashed: Option<Vec<u8>>,
-    ) -> Result<bool, PasswordError> {
-        let is_user = hashed.is_some();
-        let hashed = match hashed.or_else(|| self.decoy.get().cloned()) {
-            Some(hashed) => hashed,
-            None => {
-                let cost = self.cost;
-                let decoy = self.run_on_pool(move || hash("", cost)).await??;
-                self.decoy.get_or_init(|| decoy).clone()
-            }
-        };
-        let known = Arc::clone(&self.known);
-        let compare = move || {
-            // An earlier login of this user may have been accepted while this login was queued.
-            if known.matches(&hashed, &password) == Some(true) {
-                return true;
-            }
-            let hashed = String::from_utf8(hashed).unwrap_or_default();
-            bcrypt::verify(password, &hashed).unwrap_or(false) && is_user
-        };
-        self.run_on_pool(compare).await
+    async fn decoy(&self) -> Result<Vec<u8>, PasswordError> {
+        if let Some(decoy) = self.decoy.get() {
+            return Ok(decoy.clone());
+        }
+        let cost = self.cost;
+        let decoy = self.run_on_pool(move || hash("", cost)).await??;
+        Ok(self.decoy.get_or_init(|| decoy).clone())
     }
 
     async fn run_on_pool<T: Send + 'static>(
@@ -227,12 +220,18 @@ fn hash(password: &str, cost: u32) -> Result<Vec<u8>, PasswordError> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use futures_util::FutureExt as _;
 
     use super::*;
 
     fn passwords() -> Passwords {
         Passwords::new(4, &ThreadGroup::default())
+    }
+
+    fn ann(password: &str, hashed: &[u8]) -> Credentials {
+        Credentials { user: "ann".into(), password: password.into(), hashed: Some(hashed.to_vec()) }
     }
 
     #[tokio::test]
@@ -290,12 +289,53 @@ mod tests {
         // A login that needs bcrypt now waits, and is canceled.
         let all = Passwords { known: all.known, ..passwords() };
         let _workers = all.pool.hold().await;
-        let reports = std::cell::Cell::new(0);
+        let reports = Arc::new(AtomicUsize::new(0));
         for password in ["guess", "secret"] {
-            let report = || reports.update(|count| count + 1);
-            let login = all.check("ann", None, password.into(), Some(hashed.clone()), report);
-            assert_eq!(login.now_or_never(), None);
-            assert_eq!(reports.get(), 1);
+            let counter = Arc::clone(&reports);
+            let report = move || _ = counter.fetch_add(1, Ordering::Relaxed);
+            assert_eq!(all.check(ann(password, &hashed), None, None, report).now_or_never(), None);
+            assert_eq!(reports.load(Ordering::Relaxed), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_repeated_wrong_password_needs_no_bcrypt_and_leaves_the_right_one_known() {
+        let all = passwords();
+        let hashed = Some(hash("new", 4).unwrap());
+        let logins = [
+            ("ann", "old", &hashed, false),
+            ("eve", "old", &None, false),
+            ("ann", "new", &hashed, true),
+        ];
+        for (user, password, hashed, is_right) in logins {
+            assert_eq!(
+                all.matches(user, None, password.into(), hashed.clone()).await,
+                Ok(is_right)
+            );
+        }
+        let all = Passwords { known: all.known, ..passwords() };
+        let _workers = all.pool.hold().await;
+        let at_once = |user, password: &str, hashed: &Option<Vec<u8>>| {
+            all.matches(user, None, password.into(), hashed.clone()).now_or_never()
+        };
+        for (user, password, hashed, is_right) in logins {
+            assert_eq!(at_once(user, password, hashed), Some(Ok(is_right)));
+        }
+        assert_eq!(at_once("eva", "old", &None), None, "another unknown user");
+        assert_eq!(at_once("ann", "old", &Some(hash("old", 4).unwrap())), None, "a new hash");
+    }
+
+    #[tokio::test]
+    async fn the_check_of_a_canceled_login_serves_its_retry() {
+        let all = passwords();
+        let hashed = hash("secret", 4).unwrap();
+        for (password, is_right) in [("guess", false), ("secret", true)] {
+            let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
+            let report = move || sender.send(()).unwrap();
+            let _ = all.check(ann(password, &hashed), None, None, report).now_or_never();
+            // The channel closes when the job has ended.
+            assert_eq!(reports.recv().await.is_none(), is_right);
+            assert_eq!(all.known.look_up(&ann(password, &hashed)), Known::Checked(is_right));
         }
     }
 
@@ -307,7 +347,7 @@ mod tests {
         let workers = all.pool.hold().await;
         let mut login = Box::pin(all.matches("ann", None, "secret".into(), Some(hashed.clone())));
         assert_eq!((&mut login).now_or_never(), None);
-        all.known.remember(&hashed, "secret");
+        all.known.remember(&ann("secret", &hashed), true);
         drop(workers);
         assert_eq!(login.await, Ok(true));
     }

@@ -1,6 +1,7 @@
 //! Slows down password guessing: a user may fail 20 logins from one address at once, and then one a
 //! second. Further logins wait in the order of their arrival. Each address has its own limit, so that
-//! an attacker elsewhere does not lock the user out.
+//! an attacker elsewhere does not lock the user out. A login that ends without a verdict counts as a
+//! guess too, because the missing quick response says something about its password.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -47,8 +48,9 @@ struct Failures {
     clear_at: Instant,
     /// The number of passwords that are being checked.
     attempts: u32,
-    /// Fingerprints of the last wrong passwords. They are too short to reveal a password.
-    recent: VecDeque<u16>,
+    /// Fingerprints of the last guesses, each with whether it is known to be wrong. They are too short to reveal a
+    /// password.
+    recent: VecDeque<(u16, bool)>,
 }
 
 /// The permission to check one password.
@@ -57,6 +59,7 @@ pub struct Attempt {
     fingerprint: u16,
     /// Whether the password had already failed when the login arrived.
     is_repeated: bool,
+    is_settled: bool,
 }
 
 impl Throttle {
@@ -70,7 +73,7 @@ impl Throttle {
         let fingerprint = self.hasher.hash_one((user, from, password)) as u16;
         let mut limit = self.limit(self.hasher.hash_one((user, from)));
         // Clients with an outdated password have their own queue, so they delay no other client.
-        let is_repeated = lock(&limit.failures).recent.contains(&fingerprint);
+        let is_repeated = lock(&limit.failures).recent.contains(&(fingerprint, true));
         if is_repeated {
             limit = self.limit(self.hasher.hash_one((user, from, "repeated")));
         }
@@ -78,7 +81,7 @@ impl Throttle {
             return None;
         }
         limit.begin().await;
-        Some(Attempt { limit, fingerprint, is_repeated })
+        Some(Attempt { limit, fingerprint, is_repeated, is_settled: false })
     }
 
     fn limit(&self, key: u64) -> Arc<Limit> {
@@ -144,21 +147,35 @@ impl Limit {
 }
 
 impl Attempt {
-    /// Records that the password was wrong. A password counts as a guess only once.
-    pub fn fail(&self) {
-        let mut failures = lock(&self.limit.failures);
+    /// Records whether the password is right. Only the first verdict counts, and returns true.
+    pub fn settle(&mut self, is_right: bool) -> bool {
+        let is_first = !std::mem::replace(&mut self.is_settled, true);
+        if is_first && !is_right {
+            self.count(true);
+        }
+        is_first
+    }
+
+    /// Counts a guess. A password counts only once, so a client's retries in an overload do not lock it out.
+    fn count(&self, is_wrong: bool) {
+        let Failures { clear_at, recent, .. } = &mut *lock(&self.limit.failures);
         if self.is_repeated {
-            failures.clear_at = failures.clear_at.max(Instant::now()) + REPEAT_REFILL;
-        } else if !failures.recent.contains(&self.fingerprint) {
-            failures.recent.truncate(REMEMBERED_FAILURES - 1);
-            failures.recent.push_front(self.fingerprint);
-            failures.clear_at = failures.clear_at.max(Instant::now()) + REFILL;
+            *clear_at = Instant::now().max(*clear_at) + REPEAT_REFILL;
+        } else if let Some(guess) = recent.iter_mut().find(|guess| guess.0 == self.fingerprint) {
+            guess.1 |= is_wrong;
+        } else {
+            recent.truncate(REMEMBERED_FAILURES - 1);
+            recent.push_front((self.fingerprint, is_wrong));
+            *clear_at = Instant::now().max(*clear_at) + REFILL;
         }
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
+        if !self.is_settled {
+            self.count(false);
+        }
         lock(&self.limit.failures).attempts -= 1;
         self.limit.attempt_ended.notify_waiters();
     }
@@ -179,11 +196,9 @@ mod tests {
     async fn log_in(throttle: &Throttle, password: fn(u32) -> String) -> u64 {
         let began = Instant::now();
         let login = async |password: String| {
-            let attempt = throttle.begin("ann", None, &password).await.unwrap();
+            let mut attempt = throttle.begin("ann", None, &password).await.unwrap();
             tokio::time::sleep(Duration::from_millis(10)).await;
-            if password != "right" {
-                attempt.fail();
-            }
+            attempt.settle(password == "right");
         };
         join_all((0..100).map(password).map(&login)).await;
         began.elapsed().as_secs()
@@ -212,16 +227,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_canceled_guess_counts_once() {
+        let throttle = Throttle::default();
+        let began = Instant::now();
+        for _ in 0..100 {
+            assert!(!throttle.begin("ann", None, "right").await.unwrap().is_repeated);
+        }
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        for guess in 0..100 {
+            throttle.begin("ann", None, guess).await.unwrap();
+        }
+        assert!(began.elapsed() >= 75 * REFILL);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn only_clients_with_failures_stay_in_the_table() {
         let throttle = Throttle::default();
-        throttle.begin("ann", None, "old").await.unwrap().fail();
-        let running = throttle.begin("bob", None, "old").await.unwrap();
+        throttle.begin("ann", None, "old").await.unwrap().settle(false);
+        let mut running = throttle.begin("bob", None, "old").await.unwrap();
         tokio::time::sleep(2 * REFILL).await;
         for user in 0..1000 {
-            throttle.begin(&user.to_string(), None, "right").await.unwrap();
+            throttle.begin(&user.to_string(), None, "right").await.unwrap().settle(true);
         }
         assert!(lock(&throttle.limits).len() < 20);
-        running.fail();
+        running.settle(false);
         for user in ["ann", "bob"] {
             assert!(throttle.begin(user, None, "old").await.unwrap().is_repeated);
         }
@@ -231,7 +260,7 @@ mod tests {
     async fn the_table_is_bounded() {
         let throttle = Throttle::default();
         for user in 0..MAX_ENTRIES + 10 {
-            throttle.begin(&user.to_string(), None, "").await.unwrap().fail();
+            throttle.begin(&user.to_string(), None, "").await.unwrap().settle(false);
         }
         assert_eq!(lock(&throttle.limits).len(), MAX_ENTRIES);
     }

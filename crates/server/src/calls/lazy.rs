@@ -16,6 +16,7 @@ use etch_rpc::{Payload, PayloadSource, Status};
 use etch_state::mvcc::{RangeReply, Store};
 use etch_state::watch::EventReader;
 
+use super::backlog::lanes::Place;
 use super::cold::run_blocking;
 use super::{NetThreadState, internal};
 use crate::memory::Reservation;
@@ -293,6 +294,8 @@ pub struct LazyAnswer {
     sending: Rc<RefCell<SendState>>,
     /// The network thread's state, used to start disk reads after a page cache miss.
     net: Weak<NetThreadState>,
+    /// The place of a large read, for which each piece of the response is a step.
+    place: Option<Rc<Place>>,
 }
 
 impl LazyAnswer {
@@ -314,6 +317,11 @@ impl LazyAnswer {
     /// A watch response: `head` is the encoded part before the events.
     pub fn events(net: &NetThreadState, head: Bytes, events: EventReader) -> Self {
         Self::of(net, SendState::new(head, Some(Body::Events(events)), Vec::new(), None))
+    }
+
+    /// Keeps the place of a large read until the response is produced.
+    pub fn with_place(self, place: Option<Rc<Place>>) -> Self {
+        Self { place, ..self }
     }
 
     /// Calls `on_end` once: when the last byte is sent, the response fails, or its client has gone.
@@ -352,7 +360,14 @@ impl PayloadSource for LazyAnswer {
             Some(net) => net.settle(status),
             None => status,
         };
+        if let Some(place) = &self.place {
+            place.step();
+        }
         self.sending.borrow_mut().next(max).map(|piece| piece.map_err(settle))
+    }
+
+    fn converted(&mut self) {
+        self.place = None;
     }
 
     fn poll_ready(&mut self, max: usize, cx: &Context<'_>) -> Poll<()> {
@@ -413,7 +428,7 @@ impl LargeAnswers {
     fn add(&self, sending: SendState) -> LazyAnswer {
         let sending = Rc::new(RefCell::new(sending));
         self.answers.borrow_mut().push(Rc::downgrade(&sending));
-        LazyAnswer { sending, net: Weak::new() }
+        LazyAnswer { sending, net: Weak::new(), place: None }
     }
 
     /// Makes every response release the B+tree root that it reads from. Call it once every

@@ -2,12 +2,14 @@
 //! results come back in batches through a mailbox.
 
 mod admit;
+pub mod backlog;
 mod catch_up;
 pub mod claim;
 pub mod cold;
 pub mod failures;
 pub mod lazy;
 pub mod metadata;
+mod progress;
 pub mod reads;
 pub mod renewals;
 pub mod reserve;
@@ -40,6 +42,7 @@ use etch_state::watch::Doorbell;
 use slab::Slab;
 use tokio::sync::{Notify, Semaphore};
 
+use self::backlog::Backlog;
 use self::catch_up::CatchUps;
 use self::cold::ColdReads;
 use self::lazy::LargeAnswers;
@@ -111,6 +114,8 @@ pub struct NetThreadState {
     pub verified: VerifiedTokens,
     /// Cache of the metrics' call counters, by client API version.
     versions: RefCell<Vec<VersionCounter>>,
+    /// Large reads and writes that have not started.
+    backlog: Backlog,
     /// Ranges whose index scan is in progress.
     pub searches: Searches<RangeScan>,
     /// Watch streams that wait to read history.
@@ -195,6 +200,7 @@ impl NetThreadState {
             budgets: RefCell::default(),
             verified: VerifiedTokens::default(),
             versions: RefCell::default(),
+            backlog: Backlog::default(),
             searches: Searches::default(),
             catch_ups: CatchUps::default(),
             renewals: RenewalBatcher::default(),
@@ -386,6 +392,7 @@ impl NetThreadState {
     pub fn drop_calls(&self) {
         drop((self.reads.take(), self.waiting.take()));
         self.searches.clear();
+        self.backlog.clear();
     }
 
     /// Returns the notifier through which the watch hub wakes this thread's watch streams.

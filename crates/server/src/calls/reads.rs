@@ -11,15 +11,16 @@ use etch_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use etch_api::{Error, Status};
 use etch_member::metrics::Op;
 use etch_raft_node::requests::{Claim, Read};
-use etch_rpc::Responder;
+use etch_rpc::{CallInfo, Responder};
 use etch_state::mvcc::{RangeReply, Search, Searched};
 use etch_state::{Reply, txn};
 
+use super::backlog::lanes;
 use super::cold::run_blocking;
 use super::lazy::LazyAnswer;
 use super::reserve::{self, LARGE_RESPONSE_BYTES};
 use super::unary::{Call, CallResponse};
-use super::{Encoded, NetThreadState, frontend, internal, slow, text};
+use super::{Encoded, NetThreadState, claim, frontend, internal, slow, text};
 
 /// Responses up to this size are encoded at once; larger ones while they are sent.
 const EAGER_BYTES_MAX: usize = 64 << 10;
@@ -63,9 +64,56 @@ impl Summary {
     }
 }
 
-/// Answers a read: at once, except for long ranges, which take several steps. `asked` is when its read index was
-/// requested, if it needed one.
-pub fn answer(net: &NetThreadState, call: Call, read: &Read, asked: Option<Instant>) {
+/// Answers a read. A large read first waits for its turn. `asked` is when its read index was requested, if it needed
+/// one.
+#[inline]
+pub fn answer(
+    net: &NetThreadState,
+    call: Call,
+    info: &CallInfo,
+    read: &Read,
+    asked: Option<Instant>,
+) {
+    let cost = match read {
+        Read::Range(request) => lanes::cost(&net.member.store, request),
+        Read::Txn(request) => lanes::txn_cost(&net.member.store, request),
+        Read::Leases => None,
+    };
+    match cost {
+        None => start(net, call, read, asked),
+        Some(cost) => answer_large(net, call, info, read, asked, cost),
+    }
+}
+
+#[inline(never)]
+fn answer_large(
+    net: &NetThreadState,
+    call: Call,
+    info: &CallInfo,
+    read: &Read,
+    asked: Option<Instant>,
+    cost: u64,
+) {
+    let permitted = match read {
+        Read::Range(request) => {
+            net.frontend().require(&call.claim, |view, who| view.check_range(who, request))
+        }
+        Read::Txn(request) => net.frontend().check_txn(&call.claim, request),
+        Read::Leases => Ok(()),
+    };
+    // A denial must not wait, because the wait would reveal the size of the range.
+    if permitted.is_err() {
+        return start(net, call, read, asked);
+    }
+    let (kept_info, read) = (info.clone(), read.clone());
+    net.start_read(call, info, cost, move |net, mut call| {
+        claim::update(net, &kept_info, &mut call.claim);
+        start(net, call, &read, asked);
+    });
+}
+
+/// Starts a read. It is answered at once, except for long ranges, which take several steps.
+fn start(net: &NetThreadState, call: Call, read: &Read, asked: Option<Instant>) {
     match read {
         Read::Range(request) if reserve::range_needs_estimate(net, &call, request) => {
             reserve_range(net, call, request, asked);
@@ -120,11 +168,12 @@ fn end_read(net: &NetThreadState, mut call: Call, op: Op, answer: Result<CallRes
 pub fn answer_confirmed(
     net: &NetThreadState,
     call: Call,
+    info: &CallInfo,
     read: &Read,
     asked: Instant,
     confirmed: Result<(), Error>,
 ) {
-    let Err(error) = confirmed else { return answer(net, call, read, Some(asked)) };
+    let Err(error) = confirmed else { return answer(net, call, info, read, Some(asked)) };
     let status = Status::from(error);
     if let Read::Range(request) = read {
         log_slow_range(net, asked, request, Err(&status));
@@ -146,6 +195,9 @@ fn range(net: &NetThreadState, call: Call, request: &RangeRequest, asked: Option
     let times = Times { asked: asked.unwrap_or(began), began };
     let found = match net.frontend().search(&call.claim, request) {
         Ok(Searched::More(search)) => {
+            if let Some(place) = &call.place {
+                place.hold();
+            }
             let request = request.clone();
             return net.searches.add(RangeScan { call, request, times, search });
         }
@@ -245,10 +297,17 @@ fn lazy_answer(
     let is_large = found.encoded_len() as u64 > LARGE_RESPONSE_BYTES;
     let permits = if is_large { net.large_range_permits(call)? } else { Vec::new() };
     let matches = found.count;
-    Ok(CallResponse::LargeRange(
-        LazyAnswer::new(net, found, permits, call.json_reservation()),
-        matches,
-    ))
+    match &call.place {
+        // The conversion to JSON runs on a blocking thread.
+        Some(place) if call.reply.is_local() => place.hold(),
+        Some(place) => {
+            place.release();
+            place.step();
+        }
+        None => {}
+    }
+    let answer = LazyAnswer::new(net, found, permits, call.json_reservation());
+    Ok(CallResponse::LargeRange(answer.with_place(call.place.clone()), matches))
 }
 
 /// Reads the rest of a small response from the disk.
@@ -307,6 +366,9 @@ fn log_slow_range(
 #[inline(never)]
 fn read_txn_blocking(net: &NetThreadState, mut call: Call, request: TxnRequest, is_cold: bool) {
     let Some(net) = net.upgrade() else { return };
+    if let Some(place) = call.place.as_ref().filter(|_| !is_cold) {
+        place.hold();
+    }
     let request = Arc::new(request);
     tokio::task::spawn_local(async move {
         let began = Instant::now();

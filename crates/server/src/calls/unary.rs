@@ -20,6 +20,8 @@ use etch_state::Reply;
 use etch_state::auth::AuthInfo;
 use prost::Message as _;
 
+use super::backlog::lanes::Place;
+use super::backlog::window::Sent;
 use super::lazy::LazyAnswer;
 use super::{NetThreadState, claim, failures, reads, slow};
 use crate::memory::Reservation;
@@ -52,6 +54,8 @@ pub struct Call {
     pub counts_as: Option<(Op, bool)>,
     /// Memory reserved for a potentially large response.
     pub reservation: Option<Rc<Reservation>>,
+    /// The place of a large read that has started.
+    pub place: Option<Rc<Place>>,
     /// The spans of the call, if it is traced.
     pub trace: Option<Box<CallTrace>>,
     /// Whether the client's timeout is so short that a failure says nothing about the member.
@@ -109,8 +113,8 @@ impl Call {
 
 /// A waiter for a result from the node.
 pub enum Waiter {
-    /// A call that waits for the result of its proposal.
-    Call(Call),
+    /// A call that waits for the result of its proposal. A large one is in the thread's window for writes.
+    Call(Call, Option<Sent>),
     /// A batch of linearizable reads, and when their read index was requested.
     Reads(Instant, Vec<(Call, CallInfo, Read)>),
 }
@@ -179,7 +183,7 @@ impl NetThreadState {
         }
 
         let ended = call.watch_end();
-        self.wait(Waiter::Call(call), Some(ended))
+        self.wait(Waiter::Call(call, self.backlog.write_began(body.len())), Some(ended))
     }
 
     /// Parks a waiter in a slot until its result arrives.
@@ -193,7 +197,10 @@ impl NetThreadState {
         for (slot, outcome) in outcomes.drain(..) {
             let Some(waiting) = self.waiting.borrow_mut().try_remove(slot) else { continue };
             match waiting {
-                Waiter::Call(mut call) => {
+                Waiter::Call(mut call, sent) => {
+                    if let Some(sent) = sent {
+                        self.backlog.write_ended(sent);
+                    }
                     if let Err(error) = outcome {
                         call.counts_as = call.counts_as.and_then(|(op, _)| op.ended(Some(error)));
                     }
@@ -208,7 +215,7 @@ impl NetThreadState {
                     let confirmed = outcome.map(drop);
                     for (mut call, info, read) in reads {
                         claim::update(self, &info, &mut call.claim);
-                        reads::answer_confirmed(self, call, &read, asked, confirmed);
+                        reads::answer_confirmed(self, call, &info, &read, asked, confirmed);
                     }
                 }
             }
@@ -259,10 +266,15 @@ impl NetThreadState {
     }
 
     /// Ends a call that was canceled or has exceeded its deadline.
-    pub fn abandon(&self, mut call: Call) {
-        let late = || Status::new(Code::DeadlineExceeded, "context deadline exceeded");
+    pub fn abandon(&self, call: Call) {
+        self.refuse(call, Status::new(Code::DeadlineExceeded, "context deadline exceeded"));
+    }
+
+    /// Ends a call that has not run with `status`, or with the error that its client has already seen. The call is
+    /// not logged as slow: during an overload, that would cost more than the calls that are served.
+    pub fn refuse(&self, mut call: Call, status: Status) {
         let now = Instant::now();
-        let status = call.reply.lost().unwrap_or_else(late);
+        let status = call.reply.lost().unwrap_or(status);
         self.count(&mut call, &status, now);
         self.usage(&mut call, Err(&status), None, now);
         call.reply.err(status);
@@ -449,7 +461,7 @@ impl NetThreadState {
         }
         let Some(asked) = call.reply.asked() else { return };
         let took = asked.began.elapsed();
-        if took > limit || logs_all {
+        if logs_all || took > limit && self.backlog.may_log_slow_call() {
             slow::request(&self.shared, call.method, asked, took, answer());
         }
     }

@@ -81,8 +81,11 @@ impl NetThread {
 
     async fn serve(mut self, net: Rc<NetThreadState>) {
         let mut tasks = JoinSet::new();
-        tasks.spawn_local(self.shared.watchdog.add().keep_reporting());
         tasks.spawn_local(mailbox_task(Rc::clone(&net), self.mailbox));
+        let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.progress_task().await });
+        let own = Rc::clone(&net);
+        tasks.spawn_local(async move { own.backlog_task().await });
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.leader_check_task().await });
         let own = Rc::clone(&net);

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etch_api::canonical::canonical;
@@ -23,6 +23,7 @@ use etch_state::auth::{GrantPlan, User, check_name_length};
 use prost::{Message, Name};
 
 use crate::auth::jwt::BAD_OPTIONS;
+use crate::auth::known::Credentials;
 use crate::auth::password::{PasswordError, Passwords};
 use crate::auth::{TokenKind, token_prefix};
 use crate::calls::{NetThreadState, claim};
@@ -292,7 +293,7 @@ pub async fn authenticate(
     loop {
         let revision = tokio::select! {
             biased;
-            checked = check_password(net, from, &request) => checked?,
+            checked = check_password_until(net, from, &request, info.deadline()) => checked?,
             // A login can wait for a minute. The client should use another member instead.
             () = sent_away(net, info) => return Err(Status::NOT_PROCESSED),
         };
@@ -396,17 +397,27 @@ pub async fn check_password(
     from: Option<IpAddr>,
     request: &pb::AuthenticateRequest,
 ) -> Result<u64, Status> {
+    check_password_until(net, from, request, None).await
+}
+
+async fn check_password_until(
+    net: &Rc<NetThreadState>,
+    from: Option<IpAddr>,
+    request: &pb::AuthenticateRequest,
+    deadline: Option<Instant>,
+) -> Result<u64, Status> {
     let view = net.member.auth.view();
     if !view.is_enabled() {
         return Err(Error::AuthNotEnabled.into());
     }
     let user = view.user(&request.name);
-    let failed = |why: &dyn std::fmt::Display| {
+    let (log, name) = (net.member.log.clone(), request.name.clone());
+    let failed = move |why: &dyn std::fmt::Display| {
         let from = from.map_or_else(String::new, |ip| ip.to_string());
         log_warn!(
-            net.member.log,
+            log,
             "invalid authentication was requested",
-            "user" => request.name,
+            "user" => name,
             "remote" => from,
             "error" => why.to_string(),
         );
@@ -417,9 +428,9 @@ pub async fn check_password(
     }
     let hashed = user.map(|user| user.password_hash().to_vec());
     let name = &request.name;
-    let password = request.password.clone();
+    let login = Credentials { user: name.clone(), password: request.password.clone(), hashed };
     let passwords = &net.shared.guard.passwords;
-    match passwords.check(name, from, password, hashed, || failed(&Error::AuthFailed)).await {
+    match passwords.check(login, from, deadline, move || failed(&Error::AuthFailed)).await {
         Ok(true) => {
             // The login may have waited for long. Only a change of this user's password matters.
             let current = net.member.auth.view();
@@ -427,13 +438,10 @@ pub async fn check_password(
             if current.is_enabled() && hash == user.map(User::password_hash) {
                 return Ok(current.revision());
             }
-            Box::pin(check_password(net, from, request)).await
+            Box::pin(check_password_until(net, from, request, deadline)).await
         }
         Ok(false) => Err(Error::AuthFailed.into()),
-        Err(error) => {
-            failed(&error);
-            Err(refused(&error))
-        }
+        Err(error) => Err(refused(&error)),
     }
 }
 

@@ -145,7 +145,7 @@ pub fn unary(
     let counts_as = None;
     let reservation = None;
     let trace = net.shared.tracer.as_ref().and_then(|tracer| tracer.begin(method, &info));
-    let call = Call {
+    let mut call = Call {
         method,
         began_ms,
         claim,
@@ -153,12 +153,35 @@ pub fn unary(
         sample_weight,
         counts_as,
         reservation,
+        place: None,
         trace,
         has_short_timeout: failures::is_short(began, info.deadline()),
         may_hang_up: Metadata::of(&info).may_hang_up,
         reply,
     };
-    match lists::check(method, &message, net.shared.limits.max_txn_ops) {
+    if !net.write_must_wait(method, &info, message.len()) {
+        return check_and_enter(net, call, info, message, dismiss);
+    }
+    // The usage of a refused call needs its user too.
+    if call.usage.is_some() && !claim::has_pending_token(net, &info) {
+        call.claim = claim::of(net, &info);
+    }
+    let kept_info = info.clone();
+    net.park_write(call, &info, message.len(), move |net, call| {
+        check_and_enter(net, call, kept_info, message, || {});
+    });
+}
+
+/// Enters a call unless its request has too many items to be decoded.
+#[inline(always)]
+fn check_and_enter(
+    net: &Rc<NetThreadState>,
+    call: Call,
+    info: CallInfo,
+    message: Bytes,
+    dismiss: impl FnOnce(),
+) {
+    match lists::check(call.method, &message, net.shared.limits.max_txn_ops) {
         Ok(None) => enter(net, call, info, message, dismiss),
         Ok(Some(bytes)) => enter_costly(net, call, info, message, bytes),
         Err(status) => net.end(call, Err(status)),
@@ -243,7 +266,7 @@ fn begin(net: &Rc<NetThreadState>, mut call: Call, info: CallInfo, message: Byte
 fn take_step(net: &Rc<NetThreadState>, call: Call, info: CallInfo, step: Result<Step, Status>) {
     match step {
         // By reference: copying the request would measurably slow a read.
-        Ok(Step::Read(ref read)) => reads::answer(net, call, read, None),
+        Ok(Step::Read(ref read)) => reads::answer(net, call, &info, read, None),
         Ok(Step::Confirm(read)) => net.confirm(call, info, read),
         Ok(Step::Propose(user, RequestKind::Txn, body) | Step::ProposeReads(user, _, body))
             if check_beside_old_etcd(net, &call.claim, &body).is_err() =>

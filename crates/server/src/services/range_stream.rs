@@ -12,7 +12,8 @@ use etch_rpc::{MessageStream, Payload, StreamSender};
 use etch_state::mvcc::{Chunk, Paging, RangeChunks, ReadError, is_default_order};
 use etch_state::txn;
 
-use crate::calls::lazy::STALL_TIMEOUT;
+use crate::calls::backlog::lanes;
+use crate::calls::lazy::{LazyAnswer, STALL_TIMEOUT};
 use crate::calls::stream::StreamCall;
 use crate::calls::{NetThreadState, internal, reserve};
 use crate::traces::operation;
@@ -54,8 +55,16 @@ async fn stream_chunks(
     if !request.serializable {
         net.member.linearize().await?;
     }
-    let claim = call.claim();
-    net.frontend().require(&claim, |view, who| view.check_range(who, &request))?;
+    let permitted_claim = || {
+        let claim = call.claim();
+        net.frontend().require(&claim, |view, who| view.check_range(who, &request)).map(|()| claim)
+    };
+    let mut claim = permitted_claim()?;
+    let mut place = None;
+    if let Some(cost) = lanes::cost(&net.member.store, &request) {
+        place = Some(net.start_stream(&call.info, cost).await?);
+        claim = permitted_claim()?;
+    }
     let is_large = || reserve::is_large_range(net, &request);
     let permits = call.admit_call(&claim, len, || is_large().then_some(PermitKind::LargeRanges));
     let mut permits = permits.await?;
@@ -83,7 +92,11 @@ async fn stream_chunks(
         let Some(chunk) = next else { break };
         // All chunks are at one revision; a caller whose permissions change gets no more of them.
         net.frontend().check_unchanged(&claim)?;
-        let message = framed(net, chunk).map_err(|error| internal(&error))?;
+        let mut message = framed(net, chunk).map_err(|error| internal(&error))?;
+        if place.is_some() {
+            let answer = LazyAnswer::whole(net, message, Vec::new(), None)?;
+            message = Payload::lazy(Box::new(answer.with_place(place.clone())));
+        }
         let len = message.message_len();
         send(sender, message, &mut chunks, &mut permits).await?;
         call.sent(1, len);

@@ -13,6 +13,9 @@ use super::table::{Lease, SHARDS, lock};
 use super::wheel::{Entry, Wheel};
 use crate::watch::Wake;
 
+/// The longest delay of an expiry for unread renewals, so that a thread that hangs does not keep all leases alive.
+const UNREAD_HOLD_MAX_MS: u64 = 10_000;
+
 /// A new leader sets the deadlines of about this many leases in one step, which takes a few
 /// milliseconds.
 const ARM_STEP_LEASES: usize = 16 << 10;
@@ -209,10 +212,18 @@ impl Lessor {
         self.held_since_ms.store(since_ms.unwrap_or(u64::MAX), Ordering::Release);
     }
 
-    /// Returns the time up to which leases count as expired. This is `now_ms`, or the earlier time set by `hold_expiry`
-    /// while a lease renewal waits for a quorum.
+    /// Records that the member has read all renewals that arrived before `at_ms`. A lease with a later deadline
+    /// does not expire yet, because its renewal may be waiting in a socket.
+    pub fn set_read_up_to(&self, at_ms: u64) {
+        self.read_up_to_ms.store(at_ms, Ordering::Release);
+    }
+
+    /// Returns the time up to which leases count as expired. This is `now_ms`, or an earlier time while a lease
+    /// renewal waits for a quorum or may be unread.
     fn expiry_time(&self, now_ms: u64) -> u64 {
-        now_ms.min(self.held_since_ms.load(Ordering::Acquire))
+        let read_ms = self.read_up_to_ms.load(Ordering::Acquire);
+        let read_ms = read_ms.clamp(now_ms.saturating_sub(UNREAD_HOLD_MAX_MS), now_ms);
+        read_ms.min(self.held_since_ms.load(Ordering::Acquire))
     }
 
     /// The seconds that a lease has left, rounded down; `None` if there is no such lease. Only the leader

@@ -83,6 +83,8 @@ pub struct Lessor {
     epoch: Epoch,
     /// Leases with a deadline after this time do not expire; see [`Lessor::hold_expiry`].
     held_since_ms: AtomicU64,
+    /// The same for renewals that are still unread; see [`Lessor::set_read_up_to`].
+    read_up_to_ms: AtomicU64,
     leader: Mutex<Leader>,
     /// The caps on each lease's remaining milliseconds; see [`Lessor::resume`].
     resumed: Mutex<HashMap<i64, u64>>,
@@ -110,6 +112,7 @@ impl Lessor {
             primary: AtomicBool::new(false),
             epoch: Epoch::default(),
             held_since_ms: AtomicU64::new(u64::MAX),
+            read_up_to_ms: AtomicU64::new(u64::MAX),
             leader: Mutex::new(Leader::default()),
             resumed: Mutex::default(),
             ends: Mutex::default(),

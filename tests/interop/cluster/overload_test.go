@@ -1,0 +1,145 @@
+package cluster
+
+// What waits during an overload, and in which order. TestOverload in the package load has the figures.
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"etch.test/interop/harness"
+)
+
+// waitingWrites is a leader with one network thread, whose only follower is frozen.
+type waitingWrites struct {
+	leader, follower *harness.Server
+	busy, other      *clientv3.Client
+	running          sync.WaitGroup
+}
+
+// The writes of a test have several times the bytes that a member lets into its log at first.
+const largeWrites, largeWriteBytes = 40, 200_000
+
+func freezeWrites(t *testing.T) *waitingWrites {
+	c := harness.NewCluster(t, []string{"etch", "etch"}, "--threads=1")
+	// The first member leads, and then outlasts the frozen follower.
+	c.Members[0].Own = append(c.Members[0].Own, "--election-timeout=40000")
+	c.Start(t)
+	c.Lead(t, 0)
+	w := &waitingWrites{leader: c.Members[0], follower: c.Members[1], busy: c.ClientExcept(t, 1), other: c.ClientExcept(t, 1)}
+	harness.PutAll(t, w.busy, "ready=")
+	w.follower.Pause(t)
+	return w
+}
+
+// begin returns when the leader has received the call.
+func (w *waitingWrites) begin(t *testing.T, call func()) {
+	started := w.leader.MetricSum(t, "grpc_server_started_total")
+	w.running.Go(call)
+	harness.Until(t, "the call has arrived", harness.Holds(func() bool { return w.leader.MetricSum(t, "grpc_server_started_total") > started }))
+}
+
+func TestWaitingWritesKeepTheOrderOfTheirConnection(t *testing.T) {
+	t.Parallel()
+	w := freezeWrites(t)
+	revisions := make([]int64, largeWrites+2)
+	put := func(i int, client *clientv3.Client, value string) {
+		w.begin(t, func() {
+			response, err := client.Put(t.Context(), "key", value)
+			if err != nil {
+				t.Errorf("put %d of a backlog that drains in time: %v", i, err)
+				return
+			}
+			revisions[i] = response.Header.Revision
+		})
+	}
+	for i := range largeWrites {
+		put(i, w.busy, strings.Repeat("v", largeWriteBytes))
+	}
+	put(largeWrites, w.busy, "small and last")
+	put(largeWrites+1, w.other, "small, of another client")
+	harness.Fine(t, w.follower.Cmd.Process.Signal(syscall.SIGCONT))
+	w.running.Wait()
+	if !slices.IsSorted(revisions[:largeWrites+1]) {
+		t.Errorf("the writes of one connection have the revisions %v", revisions)
+	}
+	if revisions[largeWrites+1] > revisions[largeWrites-1] {
+		t.Errorf("the other client's write has waited for all large writes: %v", revisions)
+	}
+}
+
+func TestWaitingWritesOfCallersWhoHaveLeftAreNotStored(t *testing.T) {
+	t.Parallel()
+	w := freezeWrites(t)
+	ctx, giveUp := context.WithCancel(t.Context())
+	for i := range largeWrites {
+		w.begin(t, func() { w.busy.Put(ctx, fmt.Sprint("left/", i), strings.Repeat("v", largeWriteBytes)) })
+	}
+	// A few writes are in the log. The node would have all of them if none waited before it.
+	proposed := w.leader.MetricSum(t, "etcd_server_proposals_pending")
+	giveUp()
+	w.running.Wait()
+	// This call follows the cancellations on their connection.
+	harness.OK[*clientv3.GetResponse](t)(w.busy.Get(harness.Timeout(), "ready", clientv3.WithSerializable()))
+	harness.Fine(t, w.follower.Cmd.Process.Signal(syscall.SIGCONT))
+	harness.PutAll(t, w.busy, "after="+strings.Repeat("v", largeWriteBytes))
+	stored := harness.OK[*clientv3.GetResponse](t)(w.other.Get(harness.Timeout(), "left/", clientv3.WithPrefix(), clientv3.WithCountOnly())).Count
+	if stored == largeWrites || proposed == largeWrites {
+		t.Errorf("of %d abandoned writes, %g were proposed and %d are stored", largeWrites, proposed, stored)
+	}
+}
+
+func TestStalledReadersHoldUpNoList(t *testing.T) {
+	t.Parallel()
+	s, client := harness.Etch(t, "--threads=1")
+	const keys = 3000
+	harness.PutKeys(t, client, "listed/", keys, 1000)
+	stalled := harness.OK[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(16<<20)))
+	defer stalled.Close()
+	for _, method := range slices.Repeat([]string{"Range", "RangeStream"}, 5) {
+		path, streams := "/etcdserverpb.KV/"+method, &grpc.StreamDesc{ServerStreams: true}
+		stream := harness.OK[grpc.ClientStream](t)(stalled.NewStream(harness.Timeout(), streams, path))
+		harness.Fine(t, stream.SendMsg(harness.Rng("listed/", "listed0")))
+		if header, _ := stream.Header(); header == nil {
+			t.Fatalf("a %s beside stalled readers: %v", method, stream.RecvMsg(&pb.RangeResponse{}))
+		}
+	}
+	if got := harness.OK[*clientv3.GetResponse](t)(client.Get(harness.Timeout(), "listed/", clientv3.WithPrefix())); len(got.Kvs) != keys {
+		t.Errorf("the list has %d keys", len(got.Kvs))
+	}
+}
+
+// A frozen process stands for a network thread that is far behind.
+func TestLeaseOutlivesItsUnreadRenewal(t *testing.T) {
+	t.Parallel()
+	const ttl = 5
+	s, client := harness.Etch(t)
+	renewals := harness.OK[pb.Lease_LeaseKeepAliveClient](t)(pb.NewLeaseClient(harness.Dial(t, s)).LeaseKeepAlive(t.Context()))
+	living, dead := harness.NewLease(t, client, ttl), harness.NewLease(t, client, ttl)
+	harness.OK[*clientv3.PutResponse](t)(client.Put(harness.Timeout(), "dead", "", clientv3.WithLease(clientv3.LeaseID(dead))))
+	renew := func(meanwhile func()) {
+		harness.Fine(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: living}))
+		meanwhile()
+		if got := harness.OK[*pb.LeaseKeepAliveResponse](t)(renewals.Recv()).TTL; got != ttl {
+			t.Fatalf("the renewal has the TTL %d", got)
+		}
+	}
+	renew(func() {})
+	s.Pause(t)
+	renew(func() {
+		time.Sleep((ttl + 1) * time.Second)
+		harness.Fine(t, s.Cmd.Process.Signal(syscall.SIGCONT))
+	})
+	harness.AwaitKeyCount(t, client, "dead", 0)
+}
