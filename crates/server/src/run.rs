@@ -140,7 +140,7 @@ pub fn serve(
     // One mailbox per client thread, plus one for the peer thread.
     let mailboxes: Vec<Arc<Mailbox>> = (0..=client_threads).map(|_| Arc::default()).collect();
     let (running, tasks) = stopped.run(&mailboxes)?;
-    limits_thread::start(&shared, &config)?;
+    limits_thread::start(&shared, config)?;
     resources::start(&shared, config)?;
     bind::log_open(config, member.identity.member, &member.log);
     let served = ServedPort::of(&listeners);

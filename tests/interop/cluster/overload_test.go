@@ -27,8 +27,8 @@ type waitingWrites struct {
 	running          sync.WaitGroup
 }
 
-// The writes of a test have several times the bytes that a member lets into its log at first.
-const largeWrites, largeWriteBytes = 40, 200_000
+// A member lets 1 MiB of writes into its log at first, and then two writes a second.
+const largeWrites, largeWriteBytes = 400, 12_000
 
 func freezeWrites(t *testing.T) *waitingWrites {
 	c := harness.NewCluster(t, []string{"etch", "etch"}, "--threads=1")
@@ -42,39 +42,36 @@ func freezeWrites(t *testing.T) *waitingWrites {
 	return w
 }
 
-// begin returns when the leader has received the call.
-func (w *waitingWrites) begin(t *testing.T, call func()) {
-	started := w.leader.MetricSum(t, "grpc_server_started_total")
-	w.running.Go(call)
-	harness.Until(t, "the call has arrived", harness.Holds(func() bool { return w.leader.MetricSum(t, "grpc_server_started_total") > started }))
+// begin makes concurrent calls, and returns when the leader has received them.
+func (w *waitingWrites) begin(t *testing.T, calls int, call func(i int)) {
+	want := w.leader.MetricSum(t, "grpc_server_started_total") + float64(calls)
+	for i := range calls {
+		w.running.Go(func() { call(i) })
+	}
+	harness.Until(t, "the calls have arrived", harness.Holds(func() bool { return w.leader.MetricSum(t, "grpc_server_started_total") >= want }))
 }
 
 func TestWaitingWritesKeepTheOrderOfTheirConnection(t *testing.T) {
 	t.Parallel()
 	w := freezeWrites(t)
-	revisions := make([]int64, largeWrites+2)
-	put := func(i int, client *clientv3.Client, value string) {
-		w.begin(t, func() {
-			response, err := client.Put(t.Context(), "key", value)
-			if err != nil {
-				t.Errorf("put %d of a backlog that drains in time: %v", i, err)
-				return
+	put := func(calls int, client *clientv3.Client, size int) []int64 {
+		revisions := make([]int64, calls)
+		w.begin(t, calls, func(i int) {
+			if response, err := client.Put(t.Context(), "key", strings.Repeat("v", size)); err != nil {
+				t.Errorf("a put of a backlog that drains in time: %v", err)
+			} else {
+				revisions[i] = response.Header.Revision
 			}
-			revisions[i] = response.Header.Revision
 		})
+		return revisions
 	}
-	for i := range largeWrites {
-		put(i, w.busy, strings.Repeat("v", largeWriteBytes))
-	}
-	put(largeWrites, w.busy, "small and last")
-	put(largeWrites+1, w.other, "small, of another client")
+	crowd, large, small := put(largeWrites, w.busy, largeWriteBytes), put(1, w.busy, largeWriteBytes), put(1, w.busy, 1)
+	other := put(1, w.other, 1)
 	harness.Fine(t, w.follower.Cmd.Process.Signal(syscall.SIGCONT))
 	w.running.Wait()
-	if !slices.IsSorted(revisions[:largeWrites+1]) {
-		t.Errorf("the writes of one connection have the revisions %v", revisions)
-	}
-	if revisions[largeWrites+1] > revisions[largeWrites-1] {
-		t.Errorf("the other client's write has waited for all large writes: %v", revisions)
+	// The other client's write passes, and the writes of one connection keep their order.
+	if revisions := []int64{other[0], slices.Max(crowd), large[0], small[0]}; !slices.IsSorted(revisions) {
+		t.Errorf("the revisions are %v", revisions)
 	}
 }
 
@@ -82,9 +79,7 @@ func TestWaitingWritesOfCallersWhoHaveLeftAreNotStored(t *testing.T) {
 	t.Parallel()
 	w := freezeWrites(t)
 	ctx, giveUp := context.WithCancel(t.Context())
-	for i := range largeWrites {
-		w.begin(t, func() { w.busy.Put(ctx, fmt.Sprint("left/", i), strings.Repeat("v", largeWriteBytes)) })
-	}
+	w.begin(t, largeWrites, func(i int) { w.busy.Put(ctx, fmt.Sprint("left/", i), strings.Repeat("v", largeWriteBytes)) })
 	// A few writes are in the log. The node would have all of them if none waited before it.
 	proposed := w.leader.MetricSum(t, "etcd_server_proposals_pending")
 	giveUp()

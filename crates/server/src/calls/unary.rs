@@ -112,6 +112,7 @@ impl Call {
 }
 
 /// A waiter for a result from the node.
+#[expect(clippy::large_enum_variant, reason = "a box would cost each write an allocation")]
 pub enum Waiter {
     /// A call that waits for the result of its proposal. A large one is in the thread's window for writes.
     Call(Call, Option<Sent>),

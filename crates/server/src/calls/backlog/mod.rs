@@ -43,8 +43,10 @@ const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(200);
 /// A call that waits, and the function that starts it.
 pub struct Parked {
     call: Call,
-    start: Box<dyn FnOnce(&Rc<NetThreadState>, Call)>,
+    start: Box<Start>,
 }
+
+type Start = dyn FnOnce(&Rc<NetThreadState>, Call);
 
 impl Parked {
     fn has_left(&mut self, waited: Duration) -> bool {
@@ -58,7 +60,7 @@ impl Parked {
 /// A read that waits, with its cost.
 pub enum WaitingRead {
     /// A range or a transaction.
-    Call(Parked, u64),
+    Call(Box<Parked>, u64),
     /// A `RangeStream`, which is refused by dropping the sender.
     Stream(oneshot::Sender<Rc<Place>>, u64),
 }
@@ -219,7 +221,7 @@ impl NetThreadState {
             return start(self, call);
         }
         let start = Box::new(move |net: &Rc<Self>, call| start(net, call));
-        self.park_read(lane, info, WaitingRead::Call(Parked { call, start }, cost));
+        self.park_read(lane, info, WaitingRead::Call(Box::new(Parked { call, start }), cost));
     }
 
     /// Waits for the turn of a large `RangeStream`.
@@ -294,7 +296,8 @@ impl NetThreadState {
             match next {
                 None => return,
                 Some(WaitingRead::Stream(sender, cost)) => drop(sender.send(lane.place(cost))),
-                Some(WaitingRead::Call(Parked { mut call, start }, cost)) => {
+                Some(WaitingRead::Call(parked, cost)) => {
+                    let Parked { mut call, start } = *parked;
                     call.place = Some(lane.place(cost));
                     start(self, call);
                 }
@@ -317,8 +320,8 @@ impl NetThreadState {
             let reads =
                 lane.queue.borrow_mut().sweep(now, |read, waited| is_full && read.has_left(waited));
             for read in reads {
-                if let WaitingRead::Call(Parked { call, .. }, _) = read {
-                    self.refuse(call, Error::TooManyRequests.into());
+                if let WaitingRead::Call(parked, _) = read {
+                    self.refuse(parked.call, Error::TooManyRequests.into());
                 }
             }
         }
