@@ -75,8 +75,9 @@ pub struct Queue<T> {
     counter: i64,
     turns: u64,
     lost_at: Option<Instant>,
-    /// About the median duration of a job, and when that value has last changed.
-    typical: Option<(Duration, Instant)>,
+    /// About the median duration of a job.
+    typical: Duration,
+    sampled_at: Option<Instant>,
 }
 
 impl<T> Queue<T> {
@@ -91,7 +92,8 @@ impl<T> Queue<T> {
             counter: 0,
             turns: 0,
             lost_at: None,
-            typical: None,
+            typical: Duration::ZERO,
+            sampled_at: None,
         }
     }
 
@@ -141,10 +143,9 @@ impl<T> Queue<T> {
             let is_reversed = is_overloaded && self.order == Order::NewestFirst;
             let number = self.next(is_reversed)?;
             let mut waiter = self.take(number)?;
-            let typical = self.typical.map_or(Duration::ZERO, |(typical, _)| typical);
             if waiter.is_over(now, &mut has_left) {
                 waiter.refuse_at = Some(now);
-            } else if !(is_overloaded && self.has_next() && waiter.is_hopeless(now, typical)) {
+            } else if !(is_overloaded && self.has_better_than(&waiter, now)) {
                 self.end_turn(waiter.client, is_reversed);
                 return Some(waiter.job);
             }
@@ -178,15 +179,20 @@ impl<T> Queue<T> {
 
     /// Records the duration of a job, from its start to its end.
     pub fn record(&mut self, now: Instant, took: Duration) {
-        // Bounded steps follow the median, so a few slow readers do not make all jobs seem hopeless.
-        self.typical = Some(match self.typical {
-            None => (took, now),
-            Some((_, at)) if now - at < SAMPLE_INTERVAL => return,
-            Some((typical, _)) => {
-                let step = typical / 4 + Duration::from_millis(1);
-                (took.clamp(typical.saturating_sub(step), typical + step), now)
-            }
-        });
+        if self.sampled_at.is_some_and(|at| now - at < SAMPLE_INTERVAL) {
+            return;
+        }
+        self.sampled_at = Some(now);
+        // Bounded steps follow the median, so a stall or a few slow readers do not make all jobs seem hopeless.
+        let step = self.typical / 4 + Duration::from_millis(1);
+        self.typical = took.clamp(self.typical.saturating_sub(step), self.typical + step);
+    }
+
+    /// Whether a job is hopeless, and the newest job is not.
+    fn has_better_than(&self, waiter: &Waiter<T>, now: Instant) -> bool {
+        let is_hopeless = |waiter: &Waiter<T>| waiter.is_hopeless(now, self.typical);
+        is_hopeless(waiter)
+            && self.waiting.values().next_back().is_some_and(|newest| !is_hopeless(newest))
     }
 
     /// The ticket of the job whose turn it is.

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use etch_overload::Gate;
 use tokio::sync::{Semaphore, oneshot};
 
-/// The most steps of handshakes that run before the thread polls its sockets again. More than one,
+/// The most first steps, and the most later steps, of handshakes that run before the thread polls its sockets again. More than one,
 /// so that a thread with many busy connections still accepts new clients quickly.
 pub(crate) const STEPS_PER_ROUND: usize = 8;
 /// A first step counts as one further step for each such time that it takes. A signature with a large RSA key can take
@@ -48,11 +48,12 @@ pub struct HandshakeLimiter {
     next: Cell<u64>,
     /// The running handshakes, oldest first. Dropping a sender cancels its handshake.
     open: RefCell<BTreeMap<u64, oneshot::Sender<()>>>,
-    /// A handshake holds one of these permits for each step.
+    /// A handshake holds one of these permits for each step but the first.
     turns: Semaphore,
-    /// A new handshake needs a place here to wait for `turns`, so that only a few new
-    /// handshakes are ahead of any handshake that has begun.
-    first_turns: Gate,
+    /// A handshake holds some of these permits for its first step, so that later steps do not wait behind it.
+    first_turns: Semaphore,
+    /// A new handshake needs a place here to wait for `first_turns`.
+    gate: Gate,
     /// The duration of the last first step.
     first_step_time: Cell<Duration>,
 }
@@ -65,7 +66,8 @@ impl HandshakeLimiter {
             next: Cell::new(0),
             open: RefCell::default(),
             turns: Semaphore::new(STEPS_PER_ROUND),
-            first_turns: Gate::new(STEPS_PER_ROUND),
+            first_turns: Semaphore::new(STEPS_PER_ROUND),
+            gate: Gate::new(STEPS_PER_ROUND),
             first_step_time: Cell::default(),
         })
     }
@@ -97,9 +99,9 @@ impl HandshakeLimiter {
     /// Waits until a new handshake may take its first step. The caller must not wait for the client
     /// while it holds the result.
     pub(crate) async fn first_turn(&self, from: Option<IpAddr>) -> impl Sized {
-        let _place = self.first_turns.enter(from, None).await;
+        let _place = self.gate.enter(from, None).await;
         let steps = 1 + self.first_step_time.get().div_duration_f64(STEP_TIME) as usize;
-        self.turn(steps.min(STEPS_PER_ROUND)).await
+        turn(&self.first_turns, steps.min(STEPS_PER_ROUND)).await
     }
 
     /// Polls a handshake until it is done. Each poll but the first waits for a turn, because any poll
@@ -120,18 +122,19 @@ impl HandshakeLimiter {
                 return done;
             }
             woken().await;
-            let _turn = self.turn(1).await;
+            let _turn = turn(&self.turns, 1).await;
             polled = step().await;
         }
     }
+}
 
-    async fn turn(&self, steps: usize) -> impl Sized {
-        // Acquiring a permit fails only if the semaphore is closed, which never happens. The result is therefore held
-        // without being checked.
-        let turn = self.turns.acquire_many(steps as u32).await;
-        tokio::task::yield_now().await;
-        turn
-    }
+/// Waits for permits for this many steps, and then for the next round.
+async fn turn(permits: &Semaphore, steps: usize) -> impl Sized {
+    // Acquiring a permit fails only if the semaphore is closed, which never happens. The result is therefore held
+    // without being checked.
+    let turn = permits.acquire_many(steps as u32).await;
+    tokio::task::yield_now().await;
+    turn
 }
 
 /// Completes when the task is polled again. Another future must have registered the task's waker.

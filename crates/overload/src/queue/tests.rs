@@ -129,13 +129,18 @@ fn a_patient_caller_is_served_although_newer_jobs_keep_coming() {
 }
 
 #[test]
-fn an_outdated_duration_does_not_stop_all_jobs() {
-    let mut server = Server::new(Order::Arrival);
-    server.overload(250, true, |n| n);
-    server.queue.typical = Some((10 * TIMEOUT, server.now));
-    server.served.clear();
-    server.overload(50, true, |n| 10_000 + n);
-    assert_eq!(server.served.len(), 50);
+fn a_slow_job_and_an_impatient_caller_cost_a_burst_nothing() {
+    for is_outdated in [false, true] {
+        let mut server = Server::new(Order::Arrival);
+        server.queue.record(server.now, 10 * TIMEOUT);
+        if is_outdated {
+            server.queue.typical = 10 * TIMEOUT;
+        }
+        (0..100).for_each(|client| server.call(client, TIMEOUT, true));
+        server.call(100, 2 * PATIENCE_MIN, true);
+        (0..100).for_each(|_| server.step());
+        assert_eq!((server.served.len(), server.refused), (100, 1));
+    }
 }
 
 #[test]

@@ -284,7 +284,12 @@ impl State {
         let stream = self.stream(slot);
         if !stream.is_queued && stream.can_send() {
             stream.is_queued = true;
-            self.ready.push_back(slot);
+            // The messages of a lasting stream, such as lease renewals, pass the requests of unary calls.
+            if stream.is_finished {
+                self.ready.push_back(slot);
+            } else {
+                self.ready.push_front(slot);
+            }
             self.wake();
         }
     }

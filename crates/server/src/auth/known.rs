@@ -26,12 +26,9 @@ pub struct Credentials {
 
 impl Credentials {
     /// The text of the HMAC. The lengths keep its parts apart.
-    fn message(&self) -> Vec<u8> {
-        let parts = [
-            self.user.as_bytes(),
-            self.hashed.as_deref().unwrap_or_default(),
-            self.password.as_bytes(),
-        ];
+    fn message(&self, user: &str) -> Vec<u8> {
+        let parts =
+            [user.as_bytes(), self.hashed.as_deref().unwrap_or_default(), self.password.as_bytes()];
         parts.map(|part| [&part.len().to_le_bytes(), part].concat()).concat()
     }
 }
@@ -57,6 +54,7 @@ pub struct KnownPasswords {
 #[derive(Default)]
 struct Tags {
     /// The HMAC of each right password. The key is the stored hash, so that a changed password has no entry.
+    /// These HMACs have no name, because several users can share a hash.
     right: HashMap<Vec<u8>, Tag>,
     /// The HMACs of wrong passwords. They include the user's name, so that unknown users differ as known ones do.
     wrong: HashSet<Vec<u8>>,
@@ -75,15 +73,14 @@ impl KnownPasswords {
     /// addresses cannot try passwords faster than bcrypt accepts the user's real logins.
     pub fn look_up(&self, login: &Credentials) -> Known {
         let Some(key) = &self.key else { return Known::Nothing };
-        let message = login.message();
-        let as_wrong = hmac::sign(key, &message);
+        let as_wrong = hmac::sign(key, &login.message(&login.user));
         let mut tags = self.tags();
         if tags.wrong.contains(as_wrong.as_ref()) {
             return Known::Checked(false);
         }
         let Some(hashed) = &login.hashed else { return Known::Nothing };
         let Some(tag) = tags.right.get(hashed) else { return Known::Nothing };
-        if hmac::verify(key, &message, tag.as_ref()).is_ok() {
+        if hmac::verify(key, &login.message(""), tag.as_ref()).is_ok() {
             return Known::Checked(true);
         }
         tags.right.remove(hashed);
@@ -93,7 +90,7 @@ impl KnownPasswords {
     /// Records the verdict of bcrypt.
     pub fn remember(&self, login: &Credentials, is_right: bool) {
         let Some(key) = &self.key else { return };
-        let tag = hmac::sign(key, &login.message());
+        let tag = hmac::sign(key, &login.message(if is_right { "" } else { &login.user }));
         let Tags { right, wrong } = &mut *self.tags();
         if let Some(hashed) = login.hashed.as_ref().filter(|_| is_right) {
             if right.len() >= ENTRIES_MAX {

@@ -321,6 +321,7 @@ mod tests {
         for (user, password, hashed, is_right) in logins {
             assert_eq!(at_once(user, password, hashed), Some(Ok(is_right)));
         }
+        assert_eq!(at_once("bob", "new", &hashed), Some(Ok(true)), "a user with the same hash");
         assert_eq!(at_once("eva", "old", &None), None, "another unknown user");
         assert_eq!(at_once("ann", "old", &Some(hash("old", 4).unwrap())), None, "a new hash");
     }

@@ -200,7 +200,7 @@ impl NetThreadState {
             match waiting {
                 Waiter::Call(mut call, sent) => {
                     if let Some(sent) = sent {
-                        self.backlog.write_ended(sent);
+                        self.backlog.write_ended(sent, outcome.is_ok());
                     }
                     if let Err(error) = outcome {
                         call.counts_as = call.counts_as.and_then(|(op, _)| op.ended(Some(error)));

@@ -15,6 +15,7 @@ use etch_api::{Code, Error, Method, Status};
 use etch_member::clock::unix_ms;
 use etch_member::serving::Serving;
 use etch_os::{log_info, log_warn};
+use etch_overload::PATIENCE_MIN;
 use etch_raft_node::requests::Claim;
 use etch_rpc::CallInfo;
 use etch_rpc::stop::Stage;
@@ -296,6 +297,7 @@ pub async fn authenticate(
             checked = check_password_until(net, from, &request, info.deadline()) => checked?,
             // A login can wait for a minute. The client should use another member instead.
             () = sent_away(net, info) => return Err(Status::NOT_PROCESSED),
+            () = given_up(info) => return Err(Error::TooManyRequests.into()),
         };
         let simple_token = match net.shared.guard.tokens {
             // The voters may use simple tokens although an observer or replica does not. Without a prefix, etcd would accept a
@@ -323,6 +325,17 @@ pub async fn authenticate(
         }
         log_info!(net.member.log, "revision when password checked became stale; retrying");
     }
+}
+
+/// Completes when a JSON client closes its connection after a wait. A client that closes only its sending side, and
+/// still reads, does so right after its request.
+async fn given_up(info: &CallInfo) {
+    let stop = &info.peer().stop;
+    tokio::time::sleep(PATIENCE_MIN).await;
+    if stop.has_hung_up() {
+        std::future::pending::<()>().await;
+    }
+    stop.hung_up().await;
 }
 
 /// Completes when a stop has told the caller's connection to take no new calls.

@@ -159,7 +159,7 @@ pub fn unary(
         may_hang_up: Metadata::of(&info).may_hang_up,
         reply,
     };
-    if !net.write_must_wait(method, &info, message.len()) {
+    if !net.write_must_wait(&call, &info, message.len()) {
         return check_and_enter(net, call, info, message, dismiss);
     }
     // The usage of a refused call needs its user too.

@@ -123,9 +123,9 @@ impl Backlog {
     }
 
     /// Records that the node has answered a large write.
-    pub fn write_ended(&self, sent: Sent) {
+    pub fn write_ended(&self, sent: Sent, has_succeeded: bool) {
         let now = Instant::now();
-        let took = self.window.borrow_mut().end(now, sent);
+        let took = self.window.borrow_mut().end(now, sent, has_succeeded);
         let mut writes = self.writes.borrow_mut();
         writes.record(now, took);
         if writes.has_next() {
@@ -164,8 +164,11 @@ impl NetThreadState {
     /// Whether a request, which is not decoded yet, must wait in [`NetThreadState::park_write`]. A small write
     /// waits only behind the writes of its own connection.
     #[inline]
-    pub fn write_must_wait(&self, method: Method, info: &CallInfo, len: usize) -> bool {
-        if !matches!(method, Method::Put | Method::Txn | Method::DeleteRange) {
+    pub fn write_must_wait(&self, call: &Call, info: &CallInfo, len: usize) -> bool {
+        // invariant I13: a write may be passed only if this member would notice that its client has left.
+        if !matches!(call.method, Method::Put | Method::Txn | Method::DeleteRange)
+            || call.may_hang_up
+        {
             return false;
         }
         let writes = self.backlog.writes.borrow();
@@ -274,7 +277,9 @@ impl NetThreadState {
 
     /// Whether a write's caller has left, or the write has reached the request timeout.
     fn is_write_over(&self, write: &mut WaitingWrite, waited: Duration) -> bool {
-        waited >= Duration::from_millis(self.member.request_timeout_ms) || write.0.has_left(waited)
+        waited >= Duration::from_millis(self.member.request_timeout_ms)
+            || write.0.call.is_hung_up_write()
+            || write.0.has_left(waited)
     }
 
     /// Starts the writes for which there is room. Returns whether more can start in the next round.
@@ -320,8 +325,15 @@ impl NetThreadState {
             let reads =
                 lane.queue.borrow_mut().sweep(now, |read, waited| is_full && read.has_left(waited));
             for read in reads {
-                if let WaitingRead::Call(parked, _) = read {
-                    self.refuse(parked.call, Error::TooManyRequests.into());
+                match read {
+                    WaitingRead::Call(parked, _) => {
+                        self.refuse(parked.call, Error::TooManyRequests.into())
+                    }
+                    // A stream that its client has canceled says nothing about the member, unless others are lost too.
+                    WaitingRead::Stream(..) if lane.queue.borrow().is_overloaded(now) => {
+                        self.member.metrics.server.overload_failures.inc();
+                    }
+                    WaitingRead::Stream(..) => {}
                 }
             }
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// How much the window may add to the latency of an idle cluster.
 const DELAY_TARGET: Duration = Duration::from_millis(200);
-/// The smallest window. A write that has had no more than this beside it measures the latency of an idle cluster.
+/// The smallest window. A write that has had no more than this before and behind it measures the latency of an idle cluster.
 const SIZE_MIN: u64 = 64 << 10;
 /// The window before the first measurement.
 const SIZE_INITIAL: u64 = 1 << 20;
@@ -26,7 +26,8 @@ pub struct Window {
     /// The value of `sent` after the newest write that has ended. Writes end in their order, so earlier ones are lost.
     ended: u64,
     sent_at: Instant,
-    idle_latency: Duration,
+    /// `None` until a write has succeeded.
+    idle_latency: Option<Duration>,
 }
 
 /// A write in flight.
@@ -43,7 +44,7 @@ pub struct Sent {
 impl Default for Window {
     fn default() -> Self {
         let sent_at = Instant::now();
-        Self { size: SIZE_INITIAL, sent: 0, ended: 0, sent_at, idle_latency: Duration::ZERO }
+        Self { size: SIZE_INITIAL, sent: 0, ended: 0, sent_at, idle_latency: None }
     }
 }
 
@@ -61,14 +62,17 @@ impl Window {
         Sent { at: now, ahead, len, end: self.sent }
     }
 
-    /// Records the end of a write, and returns its duration.
-    pub fn end(&mut self, now: Instant, write: Sent) -> Duration {
+    /// Records the end of a write, and returns its duration. A failed write may not have been in the log.
+    pub fn end(&mut self, now: Instant, write: Sent, has_succeeded: bool) -> Duration {
         self.ended = self.ended.max(write.end);
         let took = now - write.at;
         // If the cluster itself becomes slow, the window shrinks until a write has nearly no company.
-        let was_alone = write.ahead + (self.sent - write.end) <= SIZE_MIN;
-        self.idle_latency = if was_alone { took } else { took.min(self.idle_latency) };
-        let target = DELAY_TARGET + self.idle_latency * 3 / 2;
+        let was_alone = write.ahead.max(self.sent - write.end) <= SIZE_MIN;
+        if has_succeeded {
+            let earlier = self.idle_latency.filter(|_| !was_alone);
+            self.idle_latency = Some(earlier.map_or(took, |earlier| earlier.min(took)));
+        }
+        let target = DELAY_TARGET + self.idle_latency.unwrap_or_default() * 3 / 2;
         let factor = target.div_duration_f64(took).min(GROWTH_MAX);
         let fitting = ((write.ahead + write.len) as f64 * factor) as u64;
         self.size = fitting.max(if took <= target { self.size } else { SIZE_MIN });
@@ -98,7 +102,7 @@ mod tests {
             }
             let (ends, write) = in_flight.pop_front().expect("a write");
             now = ends;
-            let took = window.end(now, write);
+            let took = window.end(now, write, true);
             if now - began >= Duration::from_secs(10) {
                 (writes, longest) = (writes + 1, longest.max(took));
             }
@@ -118,9 +122,30 @@ mod tests {
             let (used, longest) = saturate(&mut window, each, delay);
             assert!(used > 0.95, "{each:?}, {delay:?}: {used}");
             assert!(
-                longest < Duration::from_millis(500) + 2 * delay,
+                longest < Duration::from_millis(700) + 2 * delay,
                 "{each:?}, {delay:?}: {longest:?}"
             );
+        }
+    }
+
+    #[test]
+    fn steady_writes_over_a_long_link_never_wait() {
+        let (pace, delay) = (Duration::from_millis(5), Duration::from_millis(320));
+        let mut window = Window::default();
+        let began = window.sent_at;
+        let mut in_flight = VecDeque::new();
+        for now in (0..2000).map(|step| began + pace * step) {
+            while let Some(write) =
+                in_flight.pop_front_if(|write: &mut Sent| write.at + delay <= now)
+            {
+                window.end(now, write, true);
+            }
+            assert!(window.has_room(now), "after {:?}", now - began);
+            in_flight.push_back(window.send(now, LEN));
+            if (now - began).subsec_millis() == 500 {
+                let refused = window.send(now, LEN);
+                window.end(now, refused, false);
+            }
         }
     }
 
@@ -134,7 +159,7 @@ mod tests {
         assert!(window.has_room(now));
         let probe = window.send(now, LEN);
         assert!(!window.has_room(now));
-        window.end(now, probe);
+        window.end(now, probe, true);
         assert!(window.has_room(now));
     }
 }
