@@ -56,7 +56,7 @@ func TestDailyImportOfADirectory(t *testing.T) {
 		d.ctl("import "+dir+"/missing"+keepEqual, 1, "No such file")
 		d.ctl("import "+directoryOf(d, ".git/config=x")+keepEqual, 3, "nothing was deleted")
 		d.ctl("import "+directoryOf(d, "a=1", "large="+strings.Repeat("x", 1600_000))+keepEqual, 1, "failed to import app/large")
-		for _, flags := range []string{"", " --prefix=", " --delete-extra", " --delete-extra --prefix app", " --delete-extra --prefix /"} {
+		for _, flags := range []string{"", " --prefix=", " --prefix app", " --delete-extra", " --delete-extra --prefix app", " --delete-extra --prefix /"} {
 			d.ctl("import "+dir+flags, 128, "--prefix")
 		}
 		d.prints("import --dry-run "+dir+keepEqual, "~ app/db/host\n    @@ -1 +1 @@\n    -old\n    +new\n+ app/empty\n+ app/exact\n+ app/link\n- app/extra\\x1b\n"+
@@ -68,6 +68,16 @@ func TestDailyImportOfADirectory(t *testing.T) {
 		if used := d.revision() - before; used != 1 {
 			d.Errorf("the imports have used %d revisions", used)
 		}
+
+		// The keys of an empty subdirectory and of a hidden file stay.
+		partial := directoryOf(d, "a=1", ".env=x")
+		harness.Fine(d, os.Mkdir(filepath.Join(partial, "sub"), 0o755))
+		d.put("p/.env=1", "p/sub/k=1")
+		d.ctl("import "+partial+" --prefix p/ --delete-extra", 3, "the directory sub is empty")
+		harness.RunWithInput(d, d.server, "ctl import - --prefix p/sub/ --delete-extra", d.ctl("export p/", 0, ""), 3, "wider prefix")
+		harness.Fine(d, os.Remove(filepath.Join(partial, "sub")))
+		d.ctl("import "+partial+" --prefix p/ --delete-extra", 0, "1 created, 0 replaced, 1 deleted")
+		d.has("p/", map[string]string{"p/.env": "1", "p/a": "1"})
 
 		copyOf := func(prefix, flags string, status int, part string) {
 			d.Helper()
@@ -115,5 +125,10 @@ func TestDailyImportBesideOtherClients(t *testing.T) {
 		if used := d.revision() - before; used != 2 {
 			d.Errorf("%d revisions", used)
 		}
+
+		// A change of a key that the import does not write is reported too.
+		d.put("two/port=old")
+		during := d.meanwhile("two/port", func() { d.put("two/only=theirs") })
+		d.ctl("import "+directoryOf(d, "port=new")+" --prefix two/ --overwrite --delete-extra"+during, 1, "differ from the source")
 	})
 }

@@ -4,8 +4,10 @@ mod report;
 mod source;
 mod write;
 
+use etch_cli::columns::visible;
 use etch_cli::progress::Progress;
 use etch_cli::{Command, Failure, Flag, Matches};
+use etch_client::KeyValue;
 
 use self::report::Report;
 use self::source::{Source, Summary};
@@ -22,7 +24,7 @@ In a directory, each file that is not hidden is a key, which consists of --prefi
 A key that exists with another value is left alone without --overwrite, and the exit status is then 1.
 Changes that fit into one transaction are written in one. If a larger import stops, run it again.";
 
-/// The characters in which the prefix of `--delete-extra` may end.
+/// The characters in which the prefix of a directory or of `--delete-extra` may end.
 const SEPARATORS: &[u8] = b"/:";
 
 /// Returns the definition of the `import` command.
@@ -54,22 +56,28 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     let source =
         Source::open(path).map_err(|why| Failure::new(exit::ERROR, format!("{path}: {why}")))?;
     let is_directory = matches!(source, Source::Directory(..));
-    if is_directory && prefix.is_none() {
-        return Err(bad_args("a directory needs --prefix, with which its keys begin"));
+    if is_directory && !prefix.is_some_and(ends_in_separator) {
+        return Err(bad_args("a directory needs a --prefix that ends in / or :, such as shop/"));
     }
     let summary = source
         .check(prefix)
         .map_err(|why| invalid(format!("{path}: {why}; nothing was written")))?;
     check_summary(matches, path, &summary)?;
+    let kept_equal = prefix.filter(|_| matches.is_on("delete-extra"));
+    if let Some(prefix) = kept_equal.filter(|_| !is_directory) {
+        check_nesting(&source, &summary, prefix)?;
+    }
     let ctl = Ctl::for_large_requests(matches)?;
     let mut report = Report::new(&ctl, is_directory, summary.leased)?;
-    let extra = match prefix.filter(|_| matches.is_on("delete-extra")) {
-        Some(prefix) => extra_keys(&ctl, prefix, &summary, &mut report)?,
+    let extra = match kept_equal {
+        Some(prefix) => extra_keys(&ctl, prefix, &source, &summary, &mut report)?,
         None => Vec::new(),
     };
     let total = summary.keys.len() as u64;
-    drop(summary.keys);
-    let result = Import::new(&ctl, &mut report, total).run(&source, prefix, extra);
+    let mut result = Import::new(&ctl, &mut report, total).run(&source, prefix, extra);
+    if let Some(prefix) = kept_equal.filter(|_| result.is_ok() && report.has_written_all()) {
+        result = check_equal(&ctl, prefix, &source, &summary);
+    }
     report.finish(result, summary.header.revision)
 }
 
@@ -118,29 +126,98 @@ fn check_summary(matches: &Matches, path: &str, summary: &Summary) -> Result<(),
     Ok(())
 }
 
-/// Plans the deletion of the keys below `prefix` that the source lacks, and that have no lease.
-fn extra_keys(
+/// Refuses the export of a wider prefix that has keys below `prefix`. Those keys would be deleted,
+/// and written again further down.
+fn check_nesting(source: &Source, summary: &Summary, prefix: &[u8]) -> Result<(), Failure> {
+    let exported: &[u8] = summary.header.prefix.as_deref().unwrap_or_default();
+    if exported == prefix || !prefix.starts_with(exported) {
+        return Ok(());
+    }
+    let checked = source.read(None, |record| {
+        anyhow::ensure!(
+            !record.key.starts_with(prefix),
+            "the export is of a wider prefix, so --delete-extra would move its key {} further down",
+            visible(&record.key)
+        );
+        Ok(())
+    });
+    checked.map(drop).map_err(|why| invalid(format!("{why}; nothing was written")))
+}
+
+/// Calls `each` for the keys below `prefix`, at one revision.
+fn list(
     ctl: &Ctl,
     prefix: &[u8],
-    summary: &Summary,
-    report: &mut Report<'_>,
-) -> Result<Vec<Change>, Failure> {
+    mut each: impl FnMut(&KeyValue) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let mut progress = Progress::counting("listing", "keys", None).or_lines();
-    let mut extra = Vec::new();
-    // The values are read too, because etcd 3.7 leaves out the leases if only keys are requested.
+    // The values are always read, because etcd 3.7 leaves out the leases if only keys are requested.
     let mut pieces = ctl.client.get(prefix.to_vec()).prefix().stream();
     while let Some(piece) = ctl.run(in_time(ctl, pieces.next()))? {
         let kvs = piece.map_err(failed)?.kvs;
         progress.add(kvs.len() as u64);
-        for kv in kvs.iter().filter(|kv| !summary.keys.contains(&source::hash(&kv.key))) {
-            if kv.lease != 0 {
-                report.kept += 1;
-                continue;
-            }
-            // Copy the key, so that it does not keep the whole response in memory.
-            let key = kv.key.to_vec().into();
-            extra.push(Change { key, value: None, lease: 0, seen: kv.mod_revision });
-        }
+        kvs.iter().try_for_each(&mut each)?;
     }
+    Ok(())
+}
+
+/// Plans the deletion of the keys below `prefix` that the source lacks, and that have no lease.
+fn extra_keys(
+    ctl: &Ctl,
+    prefix: &[u8],
+    source: &Source,
+    summary: &Summary,
+    report: &mut Report<'_>,
+) -> Result<Vec<Change>, Failure> {
+    let mut extra = Vec::new();
+    list(ctl, prefix, |kv| {
+        let path = &kv.key[prefix.len()..];
+        if summary.keys.contains_key(&source::hash(&kv.key)) || source.hides(path) {
+            return Ok(());
+        }
+        if kv.lease != 0 {
+            report.kept += 1;
+            return Ok(());
+        }
+        if let Some(directory) = source.empty_directory_of(path) {
+            let why = format!("the directory {} is empty; nothing was deleted", visible(directory));
+            return Err(invalid(why).because(
+                "if it is a git submodule, check it out; to delete its keys, remove the directory",
+            ));
+        }
+        // Copy the key, so that it does not keep the whole response in memory.
+        let key = kv.key.to_vec().into();
+        extra.push(Change { key, value: None, lease: 0, seen: kv.mod_revision });
+        Ok(())
+    })?;
     Ok(extra)
+}
+
+/// Fails unless the keys below `prefix` equal the source. A transaction guards only the keys that
+/// it writes, so two imports at once can leave a mix of their sources.
+fn check_equal(
+    ctl: &Ctl,
+    prefix: &[u8],
+    source: &Source,
+    summary: &Summary,
+) -> Result<(), Failure> {
+    let skips_leased = ctl.matches.text("leases") == "skip";
+    let mut missing = summary.keys.len() as u64 - if skips_leased { summary.leased } else { 0 };
+    let mut is_equal = true;
+    list(ctl, prefix, |kv| {
+        match summary.keys.get(&source::hash(&kv.key)) {
+            None => is_equal &= kv.lease != 0 || source.hides(&kv.key[prefix.len()..]),
+            Some((_, true)) if skips_leased => {}
+            Some((value, _)) => missing -= u64::from(*value == source::hash(&kv.value)),
+        }
+        Ok(())
+    })?;
+    if is_equal && missing == 0 {
+        return Ok(());
+    }
+    let why = format!(
+        "another client has changed keys below {} meanwhile, so they differ from the source",
+        visible(prefix)
+    );
+    Err(Failure::new(exit::ERROR, why))
 }

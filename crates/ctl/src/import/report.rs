@@ -111,6 +111,12 @@ impl<'c> Report<'c> {
         print(text.as_bytes())
     }
 
+    /// Returns `true` if changes were written, and no key was left alone.
+    pub fn has_written_all(&self) -> bool {
+        let written = self.created + self.replaced + self.deleted;
+        !self.is_dry && written > 0 && self.differing + self.conflicting == 0
+    }
+
     /// Prints the counts, and returns the command's result. `exported` is the export's revision.
     pub fn finish(self, result: Result<(), Failure>, exported: Option<i64>) -> Result<(), Failure> {
         if self.is_dry && result.is_err() {

@@ -1,6 +1,7 @@
 //! The source of an import: an export file, or a directory whose files are the keys.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -16,20 +17,30 @@ use etch_values::export::{self, Header, Record};
 /// Keys and values that can be read more than once.
 pub enum Source {
     Export(File),
-    /// A directory, and the relative paths of its files.
-    Directory(PathBuf, Vec<PathBuf>),
+    Directory(PathBuf, Listing),
+}
+
+/// The relative paths of what a directory contains.
+#[derive(Default)]
+pub struct Listing {
+    files: Vec<PathBuf>,
+    /// The hidden files and directories, which are not imported.
+    hidden: Vec<PathBuf>,
+    /// The directories without any entry.
+    empty: Vec<PathBuf>,
 }
 
 /// What a valid source contains.
 pub struct Summary {
-    /// The hashes of the keys, so that memory use does not depend on the key length.
-    pub keys: BTreeSet<[u8; 16]>,
+    /// The hash of each key, with the hash of its value and whether it had a lease. With hashes,
+    /// memory use does not depend on the lengths.
+    pub keys: BTreeMap<[u8; 16], ([u8; 16], bool)>,
     /// The number of keys that had a lease.
     pub leased: u64,
     pub header: Header,
 }
 
-/// Returns the form in which [`Summary`] stores a key.
+/// Returns the form in which [`Summary`] stores a key or a value.
 pub fn hash(key: &[u8]) -> [u8; 16] {
     *digest(&SHA256, key).as_ref().first_chunk().expect("SHA-256 has 32 bytes")
 }
@@ -42,10 +53,22 @@ impl Source {
             return Ok(Self::Export(file));
         }
         let root = fs::canonicalize(path)?;
-        let mut files = Vec::new();
-        list(&mut vec![root.clone()], Path::new(""), &mut files)?;
-        files.sort();
-        Ok(Self::Directory(root, files))
+        let mut listing = Listing::default();
+        list(&mut vec![root.clone()], Path::new(""), &mut listing)?;
+        listing.files.sort();
+        Ok(Self::Directory(root, listing))
+    }
+
+    /// Returns `true` if `path`, which is a key without the prefix, belongs to a hidden file or
+    /// directory that exists.
+    pub fn hides(&self, path: &[u8]) -> bool {
+        matches!(self, Self::Directory(_, listing) if containing(&listing.hidden, path).is_some())
+    }
+
+    /// Returns the empty directory to which `path` belongs.
+    pub fn empty_directory_of(&self, path: &[u8]) -> Option<&[u8]> {
+        let Self::Directory(_, listing) = self else { return None };
+        containing(&listing.empty, path)
     }
 
     /// Calls `each` for every key. `prefix` replaces the prefix of an export, and precedes the path
@@ -61,8 +84,8 @@ impl Source {
                 file.rewind()?;
                 export::read_with_prefix(file, prefix, &mut each)
             }
-            Self::Directory(root, files) => {
-                for path in files {
+            Self::Directory(root, listing) => {
+                for path in &listing.files {
                     let key = [prefix.unwrap_or_default(), path.as_os_str().as_bytes()].concat();
                     let value = fs::read(root.join(path)).map_err(|why| at(path, why))?;
                     each(Record { key, value, has_lease: false })?;
@@ -75,44 +98,52 @@ impl Source {
     /// Validates the whole source.
     pub fn check(&self, prefix: Option<&[u8]>) -> anyhow::Result<Summary> {
         let mut progress = Progress::counting("checking", "keys", None).or_lines();
-        let mut keys = BTreeSet::new();
+        let mut keys = BTreeMap::new();
         let mut leased = 0;
         let header = self.read(prefix, |record| {
             progress.add(1);
             leased += u64::from(record.has_lease);
-            ensure!(keys.insert(hash(&record.key)), "the key {} is repeated", visible(&record.key));
+            let earlier = keys.insert(hash(&record.key), (hash(&record.value), record.has_lease));
+            ensure!(earlier.is_none(), "the key {} is repeated", visible(&record.key));
             Ok(())
         })?;
         Ok(Summary { keys, leased, header })
     }
 }
 
+/// Returns the first of `parents` that is `path` or contains it.
+fn containing<'p>(parents: &'p [PathBuf], path: &[u8]) -> Option<&'p [u8]> {
+    let path = Path::new(OsStr::from_bytes(path));
+    let parent = parents.iter().find(|parent| path.starts_with(parent))?;
+    Some(parent.as_os_str().as_bytes())
+}
+
 fn at(path: &Path, why: impl std::fmt::Display) -> anyhow::Error {
     anyhow!("{}: {why}", visible(path.as_os_str().as_bytes()))
 }
 
-/// Adds the files below the directory `relative` that are not hidden. `parents` has the real paths
+/// Adds what is below the directory `relative` to `listing`. `parents` has the real paths
 /// from the imported directory down to that directory.
-fn list(
-    parents: &mut Vec<PathBuf>,
-    relative: &Path,
-    files: &mut Vec<PathBuf>,
-) -> anyhow::Result<()> {
+fn list(parents: &mut Vec<PathBuf>, relative: &Path, listing: &mut Listing) -> anyhow::Result<()> {
+    let mut is_empty = true;
     for entry in fs::read_dir(parents[0].join(relative)).map_err(|why| at(relative, why))? {
         let name = entry.map_err(|why| at(relative, why))?.file_name();
+        let path = relative.join(&name);
+        is_empty = false;
         if name.as_bytes().starts_with(b".") {
+            listing.hidden.push(path);
             continue;
         }
-        let path = relative.join(name);
         match resolve(parents, &path).map_err(|why| at(&path, why))? {
-            None => files.push(path),
+            None => listing.files.push(path),
             Some(directory) => {
                 parents.push(directory);
-                list(parents, &path, files)?;
+                list(parents, &path, listing)?;
                 parents.pop();
             }
         }
     }
+    listing.empty.extend(is_empty.then(|| relative.to_owned()));
     Ok(())
 }
 
