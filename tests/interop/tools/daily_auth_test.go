@@ -46,7 +46,7 @@ const asRoot = "--user root:r "
 // apply runs `auth apply` for a text, in a directory that has the password file `secret`.
 func (d desk) apply(flags, text string, status int, part string) string {
 	d.Helper()
-	return d.ctl("auth apply "+filepath.Join(directoryOf(d, "secret=\ufeffpw\r\n", "users.yaml="+text), "users.yaml")+" "+flags, status, part)
+	return d.ctl("auth apply "+filepath.Join(directoryOf(d, "secret=\ufeffpw\r\n", "long="+strings.Repeat("x", 73), "users.yaml="+text), "users.yaml")+" "+flags, status, part)
 }
 
 func (d desk) enableAuth() {
@@ -66,6 +66,7 @@ func TestDailyAuthApply(t *testing.T) {
 			{"  - shop\n", "  - shpo\n", "line 23: the file has no role shpo"},
 			{"password-file: secret", "password: hunter2", "line 26: unknown field password"},
 			{"password-file: secret", "password-file: missing", "line 23"},
+			{"password-file: secret", "password-file: long", "longer than 72 bytes"},
 			{"name: admin", "name: shop", "line 23: another user"},
 			{"name: admin", "name: root", "line 20"},
 			{"users:", "roles:", "line 19: the field roles is repeated"},
@@ -131,6 +132,27 @@ func TestDailyAuthApplyInterruptsNothing(t *testing.T) {
 		added := d.meanwhile("admin", func() { harness.FileCommand(d, d.server, "ctl "+asRoot+"user grant-role admin z").Run() })
 		d.apply(asRoot+"--prune"+added, usersFile, 1, "another client has changed")
 		d.ctl(asRoot+"role list", 0, "z")
+	})
+}
+
+func TestDailyAuthApplyGivesNoOtherAccess(t *testing.T) {
+	onAllServers(t, func(d desk) {
+		d.enableAuth()
+		ops := func(prefix, users string) string {
+			return "{roles: [{name: ops, permissions: [{prefix: " + prefix + ", access: read}]}], users: [" + users + "]}"
+		}
+		d.apply(asRoot, ops("old/", "{name: bob, roles: [ops]}"), 0, "Done")
+		d.apply(asRoot, ops("new/", "{name: bob}, {name: eve, roles: [ops]}"), 0,
+			"- user bob: role ops\n+ role ops: read prefix \"new/\"\n- role ops: read prefix \"old/\"\n+ user eve: role ops\n")
+
+		// After these commands, etcd has two permissions for the prefix.
+		for _, line := range []string{
+			"grant-permission ops read app", "grant-permission ops read app --prefix", "grant-permission ops readwrite app --prefix", "revoke-permission ops app",
+		} {
+			d.ctl(asRoot+"role "+line, 0, "")
+		}
+		d.apply(asRoot, ops("app", ""), 0, "Done: 2 change(s).")
+		d.apply(asRoot, ops("app", ""), 0, "Done: 0 change(s).")
 	})
 }
 

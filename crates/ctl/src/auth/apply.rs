@@ -24,8 +24,11 @@ use crate::{bad_args, exit};
 const EXPORT: &str = "Prints the users, roles and permissions as YAML that `auth apply` reads.
 The output has no passwords, and neither the user root nor the role root.";
 const APPLY: &str = "Gives each user and role in the file exactly its listed roles and permissions; - is standard input.
-It checks the whole file first, sends only the differences, and grants before it revokes.
+It checks the whole file first, sends only the differences, and interrupts no permission that stays.
 It never changes root, or the password of a user that exists.";
+
+/// The longest password that bcrypt, and thus the server, accepts.
+const PASSWORD_BYTES: usize = 72;
 
 /// Returns the definitions of `auth export` and `auth apply`.
 pub fn commands() -> [Command; 2] {
@@ -119,11 +122,22 @@ fn apply(matches: &Matches) -> Result<(), Failure> {
         }
         if is_dry { Ok(()) } else { check_unchanged(&ctl, revision) }
     });
+    let result = result.and_then(|()| {
+        if is_dry || steps.is_empty() { Ok(()) } else { check_applied(&ctl, &file.state) }
+    });
     print_summary(&steps, done, result.is_ok(), is_dry, is_json)?;
     if !status.enabled {
         eprintln!("Warning: these permissions have no effect until you run `etchctl auth enable`.");
     }
     result
+}
+
+/// Fails if the cluster has accepted a change that had no effect.
+fn check_applied(ctl: &Ctl, wanted: &State) -> Result<(), Failure> {
+    let remaining = state::steps(&read(ctl)?.0, wanted, false);
+    let Some(step) = remaining.first() else { return Ok(()) };
+    let why = format!("the cluster still differs from the file: {}", step.line());
+    Err(Failure::new(exit::ERROR, why))
 }
 
 /// Returns the password of each new user. A user without a file gets a random password, because a
@@ -142,6 +156,10 @@ fn passwords(
         let path = path.with_file_name(name).display().to_string();
         let password = etch_tls::text_file::read_password(&path)?;
         anyhow::ensure!(!password.is_empty(), "{path} is empty");
+        anyhow::ensure!(
+            password.len() <= PASSWORD_BYTES,
+            "the password in {path} is longer than {PASSWORD_BYTES} bytes"
+        );
         Ok(password)
     };
     let new = file.users.iter().filter(|(user, _)| !present.users.contains_key(*user));
@@ -170,10 +188,7 @@ fn check_roles(file: &File, present: &State, prunes: bool) -> Result<(), Invalid
 
 /// Returns all steps in their order. None of them locks the caller out.
 fn plan(ctl: &Ctl, present: &State, wanted: &State, has_auth: bool) -> Result<Vec<Step>, Failure> {
-    let mut steps = state::steps(present, wanted);
-    if ctl.matches.is_on("prune") {
-        steps.extend(state::prune(present, wanted));
-    }
+    let mut steps = state::steps(present, wanted, ctl.matches.is_on("prune"));
     let caller = ctl.user_name();
     let is_caller = |step: &Step| caller.as_ref() == Some(&step.name);
     for step in

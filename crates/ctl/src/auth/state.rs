@@ -29,6 +29,8 @@ const WRITE: Access = 2;
 pub struct State {
     pub roles: BTreeMap<String, Permissions>,
     pub users: BTreeMap<String, BTreeSet<String>>,
+    /// The roles and keys for which a cluster stores more than one permission.
+    pub repeated: BTreeSet<(String, Span)>,
 }
 
 impl State {
@@ -42,7 +44,7 @@ impl State {
         let mut roles = names(client.role_list().await?.roles).map(get).buffered(IN_FLIGHT);
         while let Some((name, granted)) = roles.try_next().await? {
             progress.add(1);
-            let permissions = state.roles.entry(name).or_default();
+            let permissions = state.roles.entry(name.clone()).or_default();
             // etcd can store several permissions for the same keys, which then add up.
             for permission in granted {
                 let access = match PermissionType::try_from(permission.perm_type) {
@@ -51,7 +53,11 @@ impl State {
                     Ok(PermissionType::Readwrite) => READ | WRITE,
                     Err(_) => continue,
                 };
-                *permissions.entry((permission.key, permission.range_end)).or_default() |= access;
+                let span = (permission.key, permission.range_end);
+                if permissions.contains_key(&span) {
+                    state.repeated.insert((name.clone(), span.clone()));
+                }
+                *permissions.entry(span).or_default() |= access;
             }
         }
         let get = async |name: String| client.user_get(&name).await.map(|user| (name, user.roles));
@@ -126,59 +132,102 @@ impl Step {
     }
 }
 
-/// Returns the steps that give the users and roles of `wanted` to a cluster. All steps that add
-/// access come before the first step that takes access away.
-pub fn steps(present: &State, wanted: &State) -> Vec<Step> {
-    let (mut grants, mut revokes) = (Vec::new(), Vec::new());
-    for (name, permissions) in &wanted.roles {
-        let had = present.roles.get(name).cloned().unwrap_or_else(|| {
-            grants.push(Step::new('+', "role", name, String::new(), Call::AddRole));
-            Permissions::new()
-        });
-        let spans = had.keys().chain(permissions.keys()).collect();
-        for (span, &access) in permissions {
-            let Some(&old) = had.get(span) else {
-                let call = Call::Grant(span.clone(), access);
-                grants.push(Step::new('+', "role", name, describe(span, access), call));
-                continue;
-            };
-            // A change from read to write is both a grant and a revocation.
-            let both = old | access;
-            grants.extend((both != old).then(|| change_access(name, span, both, &spans)));
-            revokes.extend((both != access).then(|| change_access(name, span, access, &spans)));
-        }
-        for (span, &old) in had.iter().filter(|(span, _)| !permissions.contains_key(*span)) {
-            let call = Call::Revoke(span.clone());
-            revokes.push(Step::new('-', "role", name, describe(span, old), call));
-        }
-    }
+/// Returns the steps that give the users and roles of `wanted` to a cluster. With `prunes`, they
+/// also delete the other users and roles.
+///
+/// No step interrupts access that a user has both before and after. Within that rule, users leave
+/// a role before it gains permissions, and join it after it has lost permissions.
+pub fn steps(present: &State, wanted: &State, prunes: bool) -> Vec<Step> {
+    let leaves = |user: &String, role: &String| {
+        wanted.users.get(user).map_or(prunes, |roles| !roles.contains(role))
+    };
+    let left: BTreeSet<&String> = present
+        .users
+        .iter()
+        .flat_map(|(user, roles)| roles.iter().filter(move |role| leaves(user, role)))
+        .collect();
+    let (grants, narrowing) = role_steps(present, wanted);
+    let (widening, mut first): (Vec<Step>, Vec<Step>) =
+        grants.into_iter().partition(|step| left.contains(&step.name));
+    let widened: BTreeSet<String> = widening.iter().map(|step| step.name.clone()).collect();
+    let narrowed: BTreeSet<String> = narrowing.iter().map(|step| step.name.clone()).collect();
+    let (mut early_exits, mut late_exits, mut last) = (Vec::new(), Vec::new(), Vec::new());
     for (name, roles) in &wanted.users {
         let had = present.users.get(name).cloned().unwrap_or_else(|| {
-            grants.push(Step::new('+', "user", name, String::new(), Call::AddUser));
+            first.push(Step::new('+', "user", name, String::new(), Call::AddUser));
             BTreeSet::new()
         });
         let step = |sign, role: &String, call: fn(String) -> Call| {
             let detail = format!("role {}", visible(role.as_bytes()));
             Step::new(sign, "user", name, detail, call(role.clone()))
         };
-        grants.extend(roles.difference(&had).map(|role| step('+', role, Call::GrantRole)));
-        revokes.extend(had.difference(roles).map(|role| step('-', role, Call::RevokeRole)));
+        let loses_nothing = had.is_subset(roles) && had.is_disjoint(&narrowed);
+        for role in roles.difference(&had) {
+            let joins =
+                if loses_nothing && narrowed.contains(role) { &mut last } else { &mut first };
+            joins.push(step('+', role, Call::GrantRole));
+        }
+        let exits = if roles.is_disjoint(&widened) { &mut early_exits } else { &mut late_exits };
+        exits.extend(had.difference(roles).map(|role| step('-', role, Call::RevokeRole)));
     }
-    grants.extend(revokes);
-    grants
+    if prunes {
+        for name in present.users.keys().filter(|name| !wanted.users.contains_key(*name)) {
+            early_exits.push(Step::new('-', "user", name, String::new(), Call::DeleteUser));
+        }
+        for name in present.roles.keys().filter(|name| !wanted.roles.contains_key(*name)) {
+            last.push(Step::new('-', "role", name, String::new(), Call::DeleteRole));
+        }
+    }
+    [first, early_exits, widening, late_exits, narrowing, last].into_iter().flatten().collect()
+}
+
+/// Returns the steps that add roles and give them access, and the steps that take access away.
+fn role_steps(present: &State, wanted: &State) -> (Vec<Step>, Vec<Step>) {
+    let (mut grants, mut revokes) = (Vec::new(), Vec::new());
+    for (name, permissions) in &wanted.roles {
+        let had = present.roles.get(name).cloned().unwrap_or_else(|| {
+            grants.push(Step::new('+', "role", name, String::new(), Call::AddRole));
+            Permissions::new()
+        });
+        let spans: BTreeSet<&Span> = had.keys().chain(permissions.keys()).collect();
+        for (span, &access) in permissions {
+            let Some(&old) = had.get(span) else {
+                let call = Call::Grant(span.clone(), access);
+                grants.push(Step::new('+', "role", name, describe(span, access), call));
+                continue;
+            };
+            let is_repeated = present.repeated.contains(&(name.clone(), span.clone()));
+            let change = |to: Access| change_access(name, span, to, &spans, is_repeated);
+            // A change from read to write is both a grant and a revocation.
+            let both = old | access;
+            grants.extend((both != old).then(|| change(both)));
+            revokes.extend((both != access).then(|| change(access)));
+        }
+        for (span, &old) in had.iter().filter(|(span, _)| !permissions.contains_key(*span)) {
+            let call = Call::Revoke(span.clone());
+            revokes.push(Step::new('-', "role", name, describe(span, old), call));
+        }
+    }
+    (grants, revokes)
 }
 
 /// Returns the step that changes the type of a permission. `spans` has all old and new permissions
-/// of the role.
+/// of the role, and `is_repeated` tells that the cluster stores this one more than once.
 ///
 /// A grant replaces the old type, unless another permission of the role begins with the same key.
 /// etcd would then keep the old type, and etch would revoke it before the grant. So such a
 /// permission is revoked and granted again, while two temporary permissions cover its keys.
-fn change_access(role: &str, span: &Span, access: Access, spans: &BTreeSet<&Span>) -> Step {
+fn change_access(
+    role: &str,
+    span: &Span,
+    access: Access,
+    spans: &BTreeSet<&Span>,
+    is_repeated: bool,
+) -> Step {
     let grant = Call::Grant(span.clone(), access);
     let mut step = Step::new('~', "role", role, describe(span, access), grant);
     let (key, end) = span;
-    if spans.iter().any(|other| other.0 == *key && other.1 != *end) {
+    if is_repeated || spans.iter().any(|other| other.0 == *key && other.1 != *end) {
         let second = Bytes::from([&key[..], b"\0"].concat());
         let rest = (second < *end || end[..] == *b"\0").then(|| (second.clone(), end.clone()));
         let cover = [(key.clone(), second)].into_iter().chain(rest);
@@ -188,13 +237,4 @@ fn change_access(role: &str, span: &Span, access: Access, spans: &BTreeSet<&Span
         step.calls.extend(cover.into_iter().map(Call::Revoke));
     }
     step
-}
-
-/// Returns the steps that delete the users and roles that `wanted` lacks.
-pub fn prune(present: &State, wanted: &State) -> Vec<Step> {
-    let users = present.users.keys().filter(|name| !wanted.users.contains_key(*name));
-    let roles = present.roles.keys().filter(|name| !wanted.roles.contains_key(*name));
-    let users = users.map(|name| Step::new('-', "user", name, String::new(), Call::DeleteUser));
-    let roles = roles.map(|name| Step::new('-', "role", name, String::new(), Call::DeleteRole));
-    users.chain(roles).collect()
 }
