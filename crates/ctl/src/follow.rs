@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use etch_cli::Failure;
 use etch_client::mirror::PrefixUpdate;
-use etch_client::{BoxStream, Client, Code, Error, EtcdError, GetResponse, KeyRange, pb};
+use etch_client::{
+    BoxStream, Client, Code, Error, EtcdError, EventType, GetResponse, KeyRange, pb,
+};
 use futures_util::StreamExt as _;
 
 use crate::exit;
@@ -55,10 +57,21 @@ pub async fn wait_for(client: &Client, request: pb::RangeRequest) -> Result<GetR
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     let mut follower = Follower::new(client, &range);
     let client = client.with_require_leader();
+    // The revision of a reported put. The key is read there first, because it may be gone again.
+    let mut put_at = 0;
     loop {
-        match client.kv().range(client.options().clone(), request.clone()).await {
+        let revision = std::mem::take(&mut put_at);
+        let read = pb::RangeRequest { revision, ..request.clone() };
+        match client.kv().range(client.options().clone(), read).await {
             Ok(response) if !response.kvs.is_empty() => return Ok(response),
-            Ok(_) => drop(follower.next().await?),
+            _ if revision != 0 => {}
+            Ok(_) => {
+                if let (_, PrefixUpdate::Changes(events)) = follower.next().await? {
+                    let put = events.iter().find(|event| event.r#type() == EventType::Put);
+                    put_at =
+                        put.and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
+                }
+            }
             Err(error) => {
                 retry_after(error)?;
                 tokio::time::sleep(RETRY_PAUSE).await;

@@ -26,6 +26,9 @@ const KEY: &str = "ETCDCTL_WATCH_KEY";
 /// The environment variable for the end of the key range to watch.
 const RANGE_END: &str = "ETCDCTL_WATCH_RANGE_END";
 
+/// The longest quoted value that fits into Linux's limit of 128 KiB for a variable.
+const VALUE_BYTES: usize = (128 << 10) - "ETCD_WATCH_VALUE=\0".len();
+
 const NUMBER: &str = "bad number of arguments";
 const CONFLICT: &str = "bad number of arguments (found conflicting environment key)";
 const SEPARATOR: &str = "bad number of arguments (found separator --, but no commands)";
@@ -227,13 +230,13 @@ async fn follow(
         let watched = WatchOutput { header, events, ..WatchOutput::default() };
         display.watched(&watched)?;
         for event in watched.events.iter().filter(|_| !exec.is_empty()) {
-            run_for(event, revision, exec).await?;
+            run_for(event, revision, exec, usize::MAX).await?;
         }
     }
     Ok(())
 }
 
-/// Like [`follow`], but begins with a `PUT` for each existing key. If events are lost, it reports
+/// Like [`follow`], but begins with a `PUT` for each existing key. After a lost watch, it reports
 /// all keys again, after a `DELETE` for each key that is gone.
 async fn keep_current(ctl: &Ctl, range: &KeyRange, exec: &[String]) -> Result<(), Failure> {
     let deletion = |key: Vec<u8>, mod_revision| {
@@ -267,7 +270,7 @@ async fn keep_current(ctl: &Ctl, range: &KeyRange, exec: &[String]) -> Result<()
         let watched = WatchOutput { header, events, ..WatchOutput::default() };
         ctl.display.watched(&watched)?;
         for event in watched.events.iter().chain(&absence).filter(|_| !exec.is_empty()) {
-            run_for(event, revision, exec).await?;
+            run_for(event, revision, exec, VALUE_BYTES).await?;
         }
     }
 }
@@ -300,14 +303,28 @@ fn over(display: &Display, why: &str, last: WatchOutput) -> Result<(), Failure> 
     display.watched(&WatchOutput { canceled: true, ..last })
 }
 
-async fn run_for(event: &Event, revision: i64, exec: &[String]) -> Result<(), Failure> {
+/// Runs `exec` for an event. A value is left out if it is longer than `limit` when quoted.
+async fn run_for(
+    event: &Event,
+    revision: i64,
+    exec: &[String],
+    limit: usize,
+) -> Result<(), Failure> {
     let kv = event.kv.clone().unwrap_or_default();
-    let variables = vec![
+    let mut variables: Vec<(&'static str, std::ffi::OsString)> = vec![
         ("ETCD_WATCH_REVISION", revision.to_string().into()),
         ("ETCD_WATCH_EVENT_TYPE", go::quote(kind(event)).into()),
         ("ETCD_WATCH_KEY", go::quote(&kv.key).into()),
-        ("ETCD_WATCH_VALUE", go::quote(&kv.value).into()),
     ];
+    let value = go::quote(&kv.value);
+    if value.len() <= limit {
+        variables.push(("ETCD_WATCH_VALUE", value.into()));
+    } else {
+        eprintln!(
+            "Warning: ETCD_WATCH_VALUE is not set, because the value of {} is too large.",
+            go::quote(&kv.key)
+        );
+    }
     exec::run(exec, variables).await.map_err(|ended| {
         let exec: Vec<String> = exec.iter().map(|word| go::quote(words::bytes(word))).collect();
         eprintln!("command [{}] error ({})", exec.join(" "), ended.why);

@@ -192,6 +192,15 @@ func TestDailyWaitAndInitial(t *testing.T) {
 		if out := wait.End(); !strings.HasPrefix(out, "3\n--") || !harness.ExitedWell(out) {
 			d.Error(out)
 		}
+
+		// A restore can keep the cluster's ID and revision, so each new connection reports the keys again.
+		relay.CloseConnections()
+		one.Await(4)
+		if !strings.HasSuffix(one.Out.String(), last+last) {
+			d.Errorf("after a lost connection:\n%s", &one.Out)
+		}
+		d.put("large=" + strings.Repeat("x", 140_000))
+		d.ctl("watch --initial large -- /bin/false", 1, "ETCD_WATCH_VALUE is not set")
 	})
 }
 

@@ -105,19 +105,29 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn follow_prefix(&self, prefix: impl IntoBytes) -> PrefixStream {
-        let updates = self.follow_range(&KeyRange::prefix(prefix.into_bytes()));
+        let updates = self.range_updates(&KeyRange::prefix(prefix.into_bytes()), true);
         PrefixStream(SyncStream::new(updates.map_ok(|(_, update)| update)))
     }
 
     /// Like [`Client::follow_prefix`], for any range. Each update has the revision up to which the
-    /// reader then knows all changes.
+    /// reader then knows all changes. After any lost watch, the stream yields all keys again, so it
+    /// also notices a restore that keeps the cluster's ID.
     #[doc(hidden)]
     pub fn follow_range(&self, range: &KeyRange) -> BoxStream<Result<(i64, PrefixUpdate)>> {
+        self.range_updates(range, false)
+    }
+
+    fn range_updates(
+        &self,
+        range: &KeyRange,
+        resumes: bool,
+    ) -> BoxStream<Result<(i64, PrefixUpdate)>> {
         let (key, end) = range.to_parts();
         let follower = Follower {
             client: self.seeking_leader(),
             key,
             end,
+            resumes,
             state: State::Empty,
             pause: Duration::ZERO,
             retry_at: None,
@@ -157,6 +167,8 @@ struct Follower {
     /// The `key` and `range_end` of the followed range.
     key: Bytes,
     end: Bytes,
+    /// Whether a lost watch continues at its position. Otherwise the keys are listed again.
+    resumes: bool,
     state: State,
     /// The last pause, before its jitter.
     pause: Duration,
@@ -262,7 +274,7 @@ impl Follower {
             self.back_off();
             return Ok(());
         }
-        self.state = State::Behind(position);
+        self.state = if self.resumes { State::Behind(position) } else { State::Empty };
         Err(error)
     }
 
