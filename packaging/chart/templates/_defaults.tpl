@@ -16,8 +16,10 @@ TLS would need a stop, and compaction would delete history. default-variables.ya
 {{- $isNew := true }}
 {{- range $kind, $list := $prefixes }}
 {{- range $object := (lookup "v1" $kind (include "etch.namespace" $) "").items }}
+{{- /* Without disks, a terminating pod takes its data with it. */}}
+{{- $isLeaving := and (eq $kind "Pod") $object.metadata.deletionTimestamp (not (include "etch.hasDisk" $)) }}
 {{- range $list }}
-{{- if regexMatch (printf "^%s-[0-9]+$" (print . $name | regexQuoteMeta)) $object.metadata.name }}{{ $isNew = false }}{{ end }}
+{{- if and (not $isLeaving) (regexMatch (printf "^%s-[0-9]+$" (print . $name | regexQuoteMeta)) $object.metadata.name) }}{{ $isNew = false }}{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -14,8 +14,10 @@
 {{- if and (kindIs "invalid" (.Values.networkPolicy).enabled) (not (include "etch.wantsFullPolicy" .)) }}true{{ end }}
 {{- end -}}
 
-{{- /* The name of a policy of the user's that limits who reaches the members. The chart's policy would undo that limit. */ -}}
+{{- /* The name of a policy of the user's that limits who reaches the members. A new policy of the chart would undo that limit.
+Empty if the release has its policy already, which may be the only one that admits peers and clients. */ -}}
 {{- define "etch.otherIngressPolicy" -}}
+{{- $own := lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" .) (include "etch.peerPolicy" .) }}
 {{- $labels := (include "etch.setSpec" . | fromYaml).spec.template.metadata.labels }}
 {{- $policies := list }}
 {{- range (lookup "networking.k8s.io/v1" "NetworkPolicy" (include "etch.namespace" .) "").items }}
@@ -27,7 +29,7 @@
 {{- $other = .metadata.name }}
 {{- end }}
 {{- end }}
-{{- $other }}
+{{- if not (include "etch.isOwned" (list . $own)) }}{{ $other }}{{ end }}
 {{- end -}}
 
 {{- include "etch.look" . }}

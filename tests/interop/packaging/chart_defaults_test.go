@@ -159,19 +159,29 @@ func guardsPeerPolicy(r *release) {
 	r.opensOnly(2379, 8080, 9090)
 	r.admitsOwnPods()
 	r.report(3, 3)
+	// Beside a later policy of the user's, only the chart's policy admits the peers.
+	harness.Fine(r.t, r.Call("POST", r.policies(), denyAll, nil))
+	r.replace(noLogins)
+	r.opensOnly(2379, 8080, 9090)
+	r.admitsOwnPods()
+	harness.Fine(r.t, r.Call("DELETE", r.policies()+"/mine", nil, nil))
+	startWith := func(policy string) {
+		r.Call("DELETE", r.policies()+"/shop-etcd-peer-port", nil, nil)
+		harness.Fine(r.t, r.Call("POST", r.policies(), policy, nil))
+	}
 	for policy, open := range map[string][]int{
 		denyAll: nil,
 		`{"metadata": {"name": "mine"}, "spec": {"policyTypes": ["Egress"]}}`:                        {2379, 8080, 9090},
 		`{"metadata": {"name": "mine"}, "spec": {"podSelector": {"matchLabels": {"app": "other"}}}}`: {2379, 8080, 9090},
 	} {
-		harness.Fine(r.t, r.Call("POST", r.policies(), policy, nil))
+		startWith(policy)
 		r.replace(noLogins)
 		r.opensOnly(open...)
 		harness.Fine(r.t, r.Call("DELETE", r.policies()+"/mine", nil, nil))
 	}
 	for operator, hasPolicy := range map[string]bool{"In": false, "NotIn": true} {
-		harness.Fine(r.t, r.Call("POST", r.policies(), fmt.Sprintf(`{"metadata": {"name": "mine"}, "spec": {"podSelector":
-			{"matchExpressions": [{"key": "app.kubernetes.io/name", "operator": %q, "values": ["etcd"]}]}}}`, operator), nil))
+		startWith(fmt.Sprintf(`{"metadata": {"name": "mine"}, "spec": {"podSelector":
+			{"matchExpressions": [{"key": "app.kubernetes.io/name", "operator": %q, "values": ["etcd"]}]}}}`, operator))
 		if r.replace(noLogins); strings.Contains(r.text(r.policies()), "shop-etcd-peer-port") != hasPolicy {
 			r.t.Errorf("beside a policy with %s, the chart has its own: %t", operator, !hasPolicy)
 		}
