@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{anyhow, bail};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
-use x509_parser::prelude::{CertificateRevocationList, FromDer};
+use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Name};
 
 use crate::certificate::{Certificate, X509Error, without_leading_zeros};
 use crate::chain::{Purpose, Trusted};
@@ -55,8 +55,8 @@ impl Revoked {
     /// Fails if a certificate of the client's chain is revoked. The chain begins with the client's own
     /// certificate.
     ///
-    /// If the issuer of a list is unknown, its name may only be encoded in another way than in the
-    /// certificates. The client's own certificate is then compared by its number alone, as in etcd.
+    /// A list always concerns the certificates that name its issuer. If that issuer is unknown, the
+    /// client's own certificate is also compared by its number alone, as in etcd.
     pub(crate) fn check<'a>(
         &self,
         chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
@@ -69,9 +69,9 @@ impl Revoked {
         let chain = chain.collect::<Result<Vec<_>, _>>()?;
         for (issuer, serials) in &self.serials {
             let mut listed = chain.iter().enumerate().filter(|(_, it)| serials.contains(it.serial));
-            let revoked = listed.find(|(place, cert)| match place {
-                0 => cert.issuer == issuer || !self.knows(issuer, &chain[1..], now),
-                _ => cert.issuer == issuer && self.knows(issuer, &chain[1..], now),
+            let revoked = listed.find(|(place, cert)| {
+                is_same_name(cert.issuer, issuer)
+                    || (*place == 0 && !self.knows(issuer, &chain[1..], now))
             });
             if let Some((_, cert)) = revoked {
                 let hex = cert.serial.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -91,4 +91,13 @@ impl Revoked {
         self.trusted.has_subject(name)
             || sent.iter().find(|ca| ca.subject == name).is_some_and(is_valid)
     }
+}
+
+/// Whether two names in DER are equal, apart from their string types and the case of their letters.
+fn is_same_name(one: &[u8], other: &[u8]) -> bool {
+    fn text(der: &[u8]) -> Option<String> {
+        let (_, name) = X509Name::from_der(der).ok()?;
+        Some(name.to_string().to_lowercase())
+    }
+    one == other || text(one).is_some_and(|name| Some(name) == text(other))
 }

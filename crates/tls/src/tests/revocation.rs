@@ -40,3 +40,23 @@ fn a_serial_number_counts_only_for_its_issuer_if_that_issuer_is_known() {
         assert_eq!(checked.is_err(), is_revoked, "{why}");
     }
 }
+
+#[test]
+fn a_revoked_ca_is_refused_whether_or_not_its_issuer_is_known() {
+    let (root, decoy, respelled) = (authority("root"), authority("middle"), authority("MIDDLE"));
+    let middle = issue("middle", 10, &root);
+    let low = issue("low", 20, &middle);
+    let user = issue("user", 30, &low);
+    for (why, ca, issuer, serial, chain) in [
+        ("a decoy has the issuer's name", &root, &middle, 20, vec![&user, &low, &decoy, &middle]),
+        ("the issuer is above the CA file", &middle, &root, 10, vec![&user, &low, &middle]),
+        ("the list spells the name differently", &root, &respelled, 20, vec![&user, &low, &middle]),
+    ] {
+        let mut trusted = Trusted::default();
+        trusted.add(ca.der().clone()).expect("a CA");
+        let trusted = Arc::new(trusted);
+        let list = Revoked::parse(&revocation_list(issuer, &[serial]), &trusted).expect(why);
+        let checked = list.check(chain.iter().map(|cert| cert.der()), UnixTime::now());
+        assert!(checked.is_err(), "{why}");
+    }
+}
