@@ -108,3 +108,14 @@ func TestMembersWithCertsDirWarnOfAnOpenCluster(t *testing.T) {
 	s.prints("etchctl cluster init --enable-auth=false"+onSecurePeerPort, "m1 votes")
 	s.awaits("etchctl cluster status"+onSecurePeerPort, "Authentication is off, although the members have --certs-dir")
 }
+
+func TestMemberWithCertsDirFoundsNoOpenCluster(t *testing.T) {
+	t.Parallel()
+	s := newSecureSite(t)
+	const member = "etch --certs-dir certs/m1 --auto-join-file certs/members --auto-join-init --bcrypt-cost 4" + secureMember
+	s.prints(member+" --log-outputs m1.log &", "")
+	s.awaits("cat m1.log", "a new cluster needs root's password")
+	s.prints(stopServer, "")
+	s.prints(member+" --auto-join-password-file certs/password &", "")
+	s.awaits(asSecureRoot+"auth status", "Authentication Status: true")
+}

@@ -15,6 +15,9 @@ use crate::process::join_state::JoinState;
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(8);
 
+const NO_PASSWORD: &str = "with --certs-dir, a new cluster needs root's password: set \
+    --auto-join-password-file, or run `etchctl cluster init`";
+
 /// Tries to create the cluster whenever this process is empty and is first in the member list.
 /// Never returns.
 pub(super) async fn run(join: &Arc<JoinState>) {
@@ -40,7 +43,11 @@ async fn init(join: &Arc<JoinState>) -> Result<(), CommandError> {
     let data = InitialData::Empty { is_confirmed: false };
     #[cfg(feature = "archive")]
     let data = super::from_archive::latest(join).await?.unwrap_or(data);
-    let moment = (!matches!(data, InitialData::Empty { .. })).then(|| "latest".to_owned());
+    let is_restored = !matches!(data, InitialData::Empty { .. });
+    if !is_restored && root_password.is_none() && !join.process.config.certs_dir.is_empty() {
+        return Err(CommandError::from(NO_PASSWORD));
+    }
+    let moment = is_restored.then(|| "latest".to_owned());
     let source = InitQuery { moment, ..InitQuery::default() }.source(None);
     join.ask(Request::Init(Init { data, source, root_password, is_move: false })).await
 }
