@@ -148,3 +148,27 @@ func TestForeignPagesCannotPostToThePeerPort(t *testing.T) {
 		}
 	}
 }
+
+// After DNS rebinding, the GET of a foreign page has no Origin.
+func TestBrowsersCannotReadThePeerPort(t *testing.T) {
+	t.Parallel()
+	peer := fmt.Sprint("http://127.0.0.1:", harness.FreePort(t))
+	harness.StartServer(t, "etch", "--listen-peer-urls="+peer)
+	for _, path := range []string{"/members", "/version", "/etch/status", "/raft/stream/msgapp/1"} {
+		for _, c := range []struct {
+			header, value string
+			isRefused     bool
+		}{
+			{"User-Agent", "Mozilla/5.0", true}, {"Accept-Language", "en", true}, {"Accept-Language", "", true}, {"Origin", foreignPage, true},
+			{"User-Agent", "curl/8.14.1", false}, {"User-Agent", "Prometheus/3.5.0", false}, {"User-Agent", "Go-http-client/1.1", false},
+		} {
+			request := harness.OK[*http.Request](t)(http.NewRequestWithContext(harness.Timeout(), "GET", peer+path, nil))
+			request.Header.Set(c.header, c.value)
+			response := harness.OK[*http.Response](t)(http.DefaultClient.Do(request))
+			response.Body.Close()
+			if (response.StatusCode == http.StatusForbidden) != c.isRefused {
+				t.Errorf("%s with %s %q: status %d", path, c.header, c.value, response.StatusCode)
+			}
+		}
+	}
+}

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use etch_member::cluster::routes::{LEASES, RENEWALS_PER_BATCH_MAX};
 use etch_rpc::PlainBody;
-use http::header::{ALLOW, ORIGIN};
+use http::header::{ACCEPT_LANGUAGE, ALLOW, ORIGIN, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -14,11 +14,15 @@ use crate::http::error;
 const BODY_MAX: usize = 64 << 10;
 const _: () = assert!(RENEWALS_PER_BATCH_MAX * size_of::<i64>() <= BODY_MAX);
 
-/// Refuses the request of a web page, which could otherwise act as a member or as the operator. Only
-/// a browser sends `Origin` to this port. A `GET` changes nothing, and a page cannot read its response.
+/// Refuses the request of a web page, which could otherwise act as a member or as the operator. After
+/// DNS rebinding, a page can read raft's streams with a `GET` that has no `Origin`. Some browsers let
+/// a page replace `User-Agent`, but they still send `Accept-Language`.
 pub(super) fn refuse_web_page(head: &Parts) -> Option<Response<Bytes>> {
-    (head.method != Method::GET && head.headers.contains_key(ORIGIN))
-        .then(|| error(StatusCode::FORBIDDEN, "the peer port serves no web pages"))
+    let headers = &head.headers;
+    let is_browser = headers.contains_key(ORIGIN)
+        || headers.contains_key(ACCEPT_LANGUAGE)
+        || headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+    is_browser.then(|| error(StatusCode::FORBIDDEN, "the peer port serves no web pages"))
 }
 
 /// Returns the response with status 405. As in etcd, the paths of leases get no `Allow` header.
