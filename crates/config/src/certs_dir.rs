@@ -35,9 +35,12 @@ const REPLACED: [&str; 8] = [
 impl Config {
     /// Whether a member's certificate may change the membership at the client ports. Such a
     /// certificate can send raft messages anyway, unless a list that only the peer ports use revokes it.
+    /// A replica does not know the members' lists, so it trusts no such certificate.
     pub fn trusts_member_certificates(&self) -> bool {
         let list = &self.peer_tls.options.crl_file;
-        !self.certs_dir.is_empty() && (list.is_empty() || *list == self.client_tls.options.crl_file)
+        !self.certs_dir.is_empty()
+            && self.replica_of.is_empty()
+            && (list.is_empty() || *list == self.client_tls.options.crl_file)
     }
 
     /// Fills in the TLS settings from `--certs-dir`.

@@ -119,3 +119,19 @@ func TestMemberWithCertsDirFoundsNoOpenCluster(t *testing.T) {
 	s.prints(member+" --auto-join-password-file certs/password &", "")
 	s.awaits(asSecureRoot+"auth status", "Authentication Status: true")
 }
+
+// A replica cannot know whether the members have revoked the certificate.
+func TestMemberCertificateIsAUserAtAReplica(t *testing.T) {
+	t.Parallel()
+	s := newSecureSite(t)
+	s.prints("etch certs add r1=https://10.0.0.12:2380", "")
+	s.prints("etch --certs-dir certs/m1 --auto-join-file certs/members --bcrypt-cost 4"+secureMember+" &", "")
+	s.prints("etchctl cluster init --password-file certs/password"+onSecurePeerPort, "Authentication is on")
+	s.prints("etch --name r1 --data-dir replica --certs-dir certs/r1 --replica-of https://10.0.0.11:2380"+
+		" --listen-client-urls https://10.0.0.12:2379 --advertise-client-urls https://10.0.0.12:2379 &", "")
+	s.prints("export ETCDCTL_ENDPOINTS=https://10.0.0.12:2379", "")
+	s.awaitsSuccess(asSecureRoot + "get a")
+	const add = "member add x --learner --peer-urls https://10.0.0.13:2380"
+	s.fails("etchctl --certs-dir certs/m1 "+add, "user name not found")
+	s.prints(asSecureRoot+add, "added")
+}
