@@ -144,6 +144,11 @@ func TestDailyAuthApplyGivesNoOtherAccess(t *testing.T) {
 		d.apply(asRoot, ops("old/", "{name: bob, roles: [ops]}"), 0, "Done")
 		d.apply(asRoot, ops("new/", "{name: bob}, {name: eve, roles: [ops]}"), 0,
 			"- user bob: role ops\n+ role ops: read prefix \"new/\"\n- role ops: read prefix \"old/\"\n+ user eve: role ops\n")
+		d.ctl(asRoot+"role add dev", 0, "")
+		d.ctl(asRoot+"user grant-role bob dev", 0, "")
+		d.apply(asRoot, "{roles: [{name: ops}], users: [{name: bob, roles: [ops]}]}", 0,
+			"- role ops: read prefix \"new/\"\n+ user bob: role ops\n- user bob: role dev\n")
+		d.ctl(asRoot+"role grant-permission ops read new/ --prefix", 0, "")
 
 		// After these commands, etcd has two permissions for the prefix.
 		for _, line := range []string{

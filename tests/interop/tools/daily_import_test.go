@@ -75,6 +75,7 @@ func TestDailyImportOfADirectory(t *testing.T) {
 		d.put("p/.env=1", "p/sub/k=1")
 		d.ctl("import "+partial+" --prefix p/ --delete-extra", 3, "the directory sub is empty")
 		harness.RunWithInput(d, d.server, "ctl import - --prefix p/sub/ --delete-extra", d.ctl("export p/", 0, ""), 3, "wider prefix")
+		harness.RunWithInput(d, d.server, "ctl import - --prefix p/ --delete-extra", d.ctl("export p/sub/", 0, ""), 3, "narrower prefix")
 		harness.Fine(d, os.Remove(filepath.Join(partial, "sub")))
 		d.ctl("import "+partial+" --prefix p/ --delete-extra", 0, "1 created, 0 replaced, 1 deleted")
 		d.has("p/", map[string]string{"p/.env": "1", "p/a": "1"})

@@ -112,7 +112,7 @@ func TestMembersWithCertsDirWarnOfAnOpenCluster(t *testing.T) {
 func TestMemberWithCertsDirFoundsNoOpenCluster(t *testing.T) {
 	t.Parallel()
 	s := newSecureSite(t)
-	const member = "etch --certs-dir certs/m1 --auto-join-file certs/members --auto-join-init --bcrypt-cost 4" + secureMember
+	const member = "etch --certs-dir certs/m1 --auto-join-file certs/members --auto-join-init" + secureMember
 	s.prints(member+" --log-outputs m1.log &", "")
 	s.awaits("cat m1.log", "a new cluster needs root's password")
 	s.prints(stopServer, "")
@@ -125,7 +125,7 @@ func TestMemberCertificateIsAUserAtAReplica(t *testing.T) {
 	t.Parallel()
 	s := newSecureSite(t)
 	s.prints("etch certs add r1=https://10.0.0.12:2380", "")
-	s.prints("etch --certs-dir certs/m1 --auto-join-file certs/members --bcrypt-cost 4"+secureMember+" &", "")
+	s.prints("etch --certs-dir certs/m1 --auto-join-file certs/members"+secureMember+" &", "")
 	s.prints("etchctl cluster init --password-file certs/password"+onSecurePeerPort, "Authentication is on")
 	s.prints("etch --name r1 --data-dir replica --certs-dir certs/r1 --replica-of https://10.0.0.11:2380"+
 		" --listen-client-urls https://10.0.0.12:2379 --advertise-client-urls https://10.0.0.12:2379 &", "")

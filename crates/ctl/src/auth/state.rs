@@ -161,13 +161,21 @@ pub fn steps(present: &State, wanted: &State, prunes: bool) -> Vec<Step> {
             let detail = format!("role {}", visible(role.as_bytes()));
             Step::new(sign, "user", name, detail, call(role.clone()))
         };
-        let loses_nothing = had.is_subset(roles) && had.is_disjoint(&narrowed);
+        // A user who keeps the old roles meanwhile can wait until a new role has lost its permissions.
+        let waits = had.is_disjoint(&narrowed)
+            && had.difference(roles).all(|role| !widened.contains(role))
+            && roles.difference(&had).any(|role| narrowed.contains(role));
         for role in roles.difference(&had) {
-            let joins =
-                if loses_nothing && narrowed.contains(role) { &mut last } else { &mut first };
+            let joins = if waits && narrowed.contains(role) { &mut last } else { &mut first };
             joins.push(step('+', role, Call::GrantRole));
         }
-        let exits = if roles.is_disjoint(&widened) { &mut early_exits } else { &mut late_exits };
+        let exits = if waits {
+            &mut last
+        } else if roles.is_disjoint(&widened) {
+            &mut early_exits
+        } else {
+            &mut late_exits
+        };
         exits.extend(had.difference(roles).map(|role| step('-', role, Call::RevokeRole)));
     }
     if prunes {

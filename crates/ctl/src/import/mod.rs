@@ -127,9 +127,17 @@ fn check_summary(matches: &Matches, path: &str, summary: &Summary) -> Result<(),
 }
 
 /// Refuses the export of a wider prefix that has keys below `prefix`. Those keys would be deleted,
-/// and written again further down.
+/// and written again further down. Also refuses the export of a narrower prefix, whose keys would
+/// move up and replace all their neighbours.
 fn check_nesting(source: &Source, summary: &Summary, prefix: &[u8]) -> Result<(), Failure> {
     let exported: &[u8] = summary.header.prefix.as_deref().unwrap_or_default();
+    if exported != prefix && exported.starts_with(prefix) {
+        return Err(invalid(format!(
+            "the export is of the narrower prefix {}, so --delete-extra would delete those keys and their \
+             neighbours; nothing was written",
+            visible(exported)
+        )));
+    }
     if exported == prefix || !prefix.starts_with(exported) {
         return Ok(());
     }
