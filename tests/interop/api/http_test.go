@@ -120,7 +120,12 @@ func TestHTTPHeaderNames(t *testing.T) {
 			{s.OwnEndpoint(), "OPTIONS /v3/kv/range"}, {s.OwnEndpoint(), "GET /v3/kv/range"}, {metrics, "GET /health"}, {metrics, "GET /nothing"},
 			{peer, "GET /members"}, {peer, "GET /version"}, {peer, "GET /nothing"},
 		} {
-			names := headerNames(t, row[0], row[1]+" HTTP/1.1\r\nHost: %s\r\nOrigin: http://a.example\r\n\r\n")
+			origin := "Origin: http://a.example\r\n"
+			if row[0] == peer {
+				// etch refuses web pages there.
+				origin = ""
+			}
+			names := headerNames(t, row[0], row[1]+" HTTP/1.1\r\nHost: %s\r\n"+origin+"\r\n")
 			answers[program] = append(answers[program], row[1]+"\n"+names)
 		}
 	}

@@ -185,7 +185,8 @@ fn a_lost_put_keeps_its_place_and_holds_back_no_other_member() {
         cluster.lose_leader();
         cluster.members[slow].put("key", 2);
         cluster.members[other].put("key", 3);
-        cluster.wait(200, &[1, 2]);
+        // If the slow member leads, proposals wait until its apply counts as stalled.
+        cluster.wait(1200, &[1, 2]);
         assert_eq!((cluster.outcome(other, 3), cluster.puts(other)), (Some(Ok(())), 1));
         cluster.members[slow].job_stalls = false;
         cluster.wait(200, &[1, 2]);

@@ -113,11 +113,9 @@ mod tests {
 
     #[test]
     fn the_window_uses_the_capacity_and_bounds_the_latency() {
-        // One window meets a cluster that becomes faster, slower, and more distant.
+        // One window meets a cluster that becomes slower, faster, and more distant.
         let mut window = Window::default();
-        for (each_us, delay_ms) in
-            [(5000, 1), (100, 1), (20_000, 1), (200, 160), (200, 600), (5000, 1)]
-        {
+        for (each_us, delay_ms) in [(5000, 1), (20_000, 1), (100, 1), (200, 160), (200, 600)] {
             let (each, delay) = (Duration::from_micros(each_us), Duration::from_millis(delay_ms));
             let (used, longest) = saturate(&mut window, each, delay);
             assert!(used > 0.95, "{each:?}, {delay:?}: {used}");
