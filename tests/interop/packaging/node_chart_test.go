@@ -121,7 +121,8 @@ func (r *nodeRelease) imageTag() string {
 // movesFromBitnami begins with etcd 3.6 under the stand-in for Bitnami's chart. That image has none of Bitnami's scripts.
 func (r *nodeRelease) movesFromBitnami() {
 	r.m1.must("ctr -n k8s.io images import etcd-image.tar && ctr -n k8s.io images tag " + nodeEtcdImage + " docker.io/bitnamilegacy/etcd:3.6.4")
-	r.must(fmt.Sprintf("helm install shop %s -f %s --set replicaCount=3,auth.rbac.rootPassword=secret,podLabels.of=bitnami,"+
+	// The node has one core, which the default requests of three pods exceed.
+	r.must(fmt.Sprintf("helm install shop %s -f %s --set cpuRequest=50m,replicaCount=3,auth.rbac.rootPassword=secret,podLabels.of=bitnami,"+
 		"customReadinessProbe.httpGet.path=/readyz,customReadinessProbe.httpGet.port=2379,customReadinessProbe.timeoutSeconds=10",
 		harness.OK[string](r.t)(filepath.Abs("testdata/bitnami")), r.values))
 	r.must("kubectl delete pvc shop-etcd-snapshotter")

@@ -54,7 +54,7 @@ spec:
           securityContext:
             {runAsUser: 1001, runAsNonRoot: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           ports: [{name: client, containerPort: 2379}, {name: peer, containerPort: 2380}]
-          resources: {limits: {cpu: 375m, memory: 384Mi}}
+          resources: {limits: {cpu: 375m, memory: 384Mi}{{ with .Values.cpuRequest }}, requests: {cpu: {{ . }}}{{ end }}}
           readinessProbe: {{ .Values.customReadinessProbe | default (dict "exec" (dict "command" (list "/opt/bitnami/scripts/etcd/healthcheck.sh"))) | toJson }}
           volumeMounts:
             - {name: data, mountPath: /bitnami/etcd}
