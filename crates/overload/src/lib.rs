@@ -10,7 +10,7 @@
 //! 2. A job is refused only shortly before its deadline. Go's client, Kubernetes and Patroni do not retry a refusal.
 //! 3. A queue is *overloaded* if it has lately lost a job: the job was refused, or its caller left while it waited.
 //!    A backlog that drains in time is therefore never an overload, however long the backlog is.
-//! 4. An overloaded queue passes over a job that cannot finish before its deadline, if the newest job can.
+//! 4. An overloaded queue passes over a job that cannot finish before its deadline, if the newest job has more time.
 //! 5. An overloaded queue with [`Order::NewestFirst`] starts the newest job of the client that has come last, since
 //!    that caller is the most likely to stay. Every eighth turn goes to the oldest job.
 //!

@@ -45,12 +45,6 @@ impl<T> Waiter<T> {
     fn is_over(&mut self, now: Instant, has_left: impl FnOnce(&mut T, Duration) -> bool) -> bool {
         self.refuse_at.is_some_and(|at| at <= now) || has_left(&mut self.job, now - self.since)
     }
-
-    /// Whether the job would probably miss its deadline. The client's own deadline is earlier, by the time that the
-    /// request has spent in the network and in the socket. A tenth of the timeout allows for that.
-    fn is_hopeless(&self, now: Instant, typical: Duration) -> bool {
-        self.deadline.is_some_and(|at| at - now < 2 * typical + (at - self.since) / 10)
-    }
 }
 
 /// The jobs of one client that may still start.
@@ -188,11 +182,17 @@ impl<T> Queue<T> {
         self.typical = took.clamp(self.typical.saturating_sub(step), self.typical + step);
     }
 
-    /// Whether a job is hopeless, and the newest job is not.
+    /// Whether a job would probably miss its deadline, and the newest job has clearly more time.
     fn has_better_than(&self, waiter: &Waiter<T>, now: Instant) -> bool {
-        let is_hopeless = |waiter: &Waiter<T>| waiter.is_hopeless(now, self.typical);
-        is_hopeless(waiter)
-            && self.waiting.values().next_back().is_some_and(|newest| !is_hopeless(newest))
+        let (Some(deadline), Some(newest)) = (waiter.deadline, self.waiting.values().next_back())
+        else {
+            return false;
+        };
+        let left = deadline - now;
+        // The client's own deadline is earlier, by the time that the request has spent in the network. A tenth of the
+        // timeout allows for that.
+        left < 2 * self.typical + (deadline - waiter.since) / 10
+            && newest.deadline.is_none_or(|at| left < (at - now) / 4 * 3)
     }
 
     /// The ticket of the job whose turn it is.

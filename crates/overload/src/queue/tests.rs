@@ -144,6 +144,16 @@ fn a_slow_job_and_an_impatient_caller_cost_a_burst_nothing() {
 }
 
 #[test]
+fn the_freshest_writes_start_if_all_seem_hopeless() {
+    let mut server = Server::new(Order::Arrival);
+    server.overload(250, true, |n| n);
+    server.queue.typical = 1000 * TIMEOUT;
+    server.served.clear();
+    server.overload(1, true, |n| 10_000 + n);
+    assert!(server.served[0].leaves - server.now > TIMEOUT / 2);
+}
+
+#[test]
 fn nothing_stays_behind_after_an_overload() {
     let mut server = Server::new(Order::NewestFirst);
     server.overload(300, true, |n| n % 50);

@@ -72,7 +72,7 @@ impl Window {
             let earlier = self.idle_latency.filter(|_| !was_alone);
             self.idle_latency = Some(earlier.map_or(took, |earlier| earlier.min(took)));
         }
-        let target = DELAY_TARGET + self.idle_latency.unwrap_or_default() * 3 / 2;
+        let target = DELAY_TARGET + self.idle_latency.unwrap_or_default();
         let factor = target.div_duration_f64(took).min(GROWTH_MAX);
         let fitting = ((write.ahead + write.len) as f64 * factor) as u64;
         self.size = fitting.max(if took <= target { self.size } else { SIZE_MIN });
