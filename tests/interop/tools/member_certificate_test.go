@@ -42,7 +42,7 @@ func TestMemberCertificateChangesOnlyTheMembership(t *testing.T) {
 	s.fails(create+" --password-file certs/password --enable-auth=false", "no effect without --enable-auth")
 	s.prints("printf '\\xef\\xbb\\xbfopen sesame\\r\\n' | "+create+" --password-file -", "Authentication is on.\n")
 	s.prints(create, "exists already")
-	s.awaitsSuccess("etchctl cluster status"+onSecurePeerPort)
+	s.awaitsSuccess("etchctl cluster status" + onSecurePeerPort)
 	s.prints("etchctl --certs-dir certs/shop --user 'root:open sesame' user add member:secret", "created")
 
 	const asMember = "etchctl --certs-dir certs/m1 "

@@ -72,8 +72,11 @@ impl Window {
             let earlier = self.idle_latency.filter(|_| !was_alone);
             self.idle_latency = Some(earlier.map_or(took, |earlier| earlier.min(took)));
         }
-        let target = DELAY_TARGET + self.idle_latency.unwrap_or_default();
-        let factor = target.div_duration_f64(took).min(GROWTH_MAX);
+        let idle_latency = self.idle_latency.unwrap_or_default();
+        let target = DELAY_TARGET + idle_latency;
+        // A write that has not queued at all doubles the window, also if the cluster is much slower than the target.
+        let least = if took <= idle_latency * 9 / 8 { 2.0 } else { 0.0 };
+        let factor = target.div_duration_f64(took).min(GROWTH_MAX).max(least);
         let fitting = ((write.ahead + write.len) as f64 * factor) as u64;
         self.size = fitting.max(if took <= target { self.size } else { SIZE_MIN });
         took
