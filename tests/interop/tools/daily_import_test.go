@@ -131,5 +131,8 @@ func TestDailyImportBesideOtherClients(t *testing.T) {
 		d.put("two/port=old")
 		during := d.meanwhile("two/port", func() { d.put("two/only=theirs") })
 		d.ctl("import "+directoryOf(d, "port=new")+" --prefix two/ --overwrite --delete-extra"+during, 1, "differ from the source")
+		d.put("two/host=same")
+		during = d.meanwhile("two/port", func() { d.put("two/host=theirs") })
+		d.ctl("import "+directoryOf(d, "host=same", "port=newer")+" --prefix two/ --overwrite"+during, 1, "differ from the source")
 	})
 }

@@ -75,7 +75,8 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     };
     let total = summary.keys.len() as u64;
     let mut result = Import::new(&ctl, &mut report, total).run(&source, prefix, extra);
-    if let Some(prefix) = kept_equal.filter(|_| result.is_ok() && report.has_written_all()) {
+    let compared = kept_equal.or(prefix.filter(|_| matches.is_on("overwrite")));
+    if let Some(prefix) = compared.filter(|_| result.is_ok() && report.has_written_all()) {
         result = check_equal(&ctl, prefix, &source, &summary);
     }
     report.finish(result, summary.header.revision)
@@ -201,8 +202,9 @@ fn extra_keys(
     Ok(extra)
 }
 
-/// Fails unless the keys below `prefix` equal the source. A transaction guards only the keys that
-/// it writes, so two imports at once can leave a mix of their sources.
+/// Fails unless the keys below `prefix` equal the source. Extra keys count only with `--delete-extra`.
+/// A transaction guards only the keys that it writes, so two imports at once can leave a mix of
+/// their sources.
 fn check_equal(
     ctl: &Ctl,
     prefix: &[u8],
@@ -211,9 +213,11 @@ fn check_equal(
 ) -> Result<(), Failure> {
     let skips_leased = ctl.matches.text("leases") == "skip";
     let mut missing = summary.keys.len() as u64 - if skips_leased { summary.leased } else { 0 };
+    let keeps_extra = !ctl.matches.is_on("delete-extra");
     let mut is_equal = true;
     list(ctl, prefix, |kv| {
         match summary.keys.get(&source::hash(&kv.key)) {
+            None if keeps_extra => {}
             None => is_equal &= kv.lease != 0 || source.hides(&kv.key[prefix.len()..]),
             Some((_, true)) if skips_leased => {}
             Some((value, _)) => missing -= u64::from(*value == source::hash(&kv.value)),
