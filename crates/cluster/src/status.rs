@@ -2,7 +2,7 @@
 //! them from each other, so fields are only ever added.
 
 use etch_state::copies::{CopyPosition, History};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::health::Checks;
 use crate::{List, Mode, Row};
@@ -136,7 +136,6 @@ pub struct Status {
     /// What the process is waiting for, or what is wrong.
     pub reason: Option<String>,
     /// The kind of `reason`.
-    #[serde(deserialize_with = "null_as_default")]
     pub reason_kind: ReasonKind,
     /// The process's auto-join list. Empty in [`Mode::Manual`].
     pub list: List,
@@ -173,13 +172,6 @@ impl Status {
     pub fn reason_of(&self, kind: ReasonKind) -> Option<&str> {
         self.reason.as_deref().filter(|_| self.reason_kind == kind)
     }
-}
-
-/// Reads a field for which etch 0.7.0 may send `null`.
-fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
-    field: D,
-) -> Result<T, D::Error> {
-    Option::deserialize(field).map(Option::unwrap_or_default)
 }
 
 /// A point in time that can be restored from the archive.
@@ -271,7 +263,6 @@ pub struct Integrity {
     pub difference: Option<String>,
     /// Whether a voter's keys differ from this member's, as opposed to only users, leases, members or
     /// alarms.
-    #[serde(deserialize_with = "null_as_default")]
     pub keys_differ: bool,
     /// Whether a majority of the voters have this member's keys, and no majority can have other users
     /// or leases.

@@ -312,11 +312,3 @@ fn recovery_ignores_removed_data_only_if_it_predates_a_recovery() {
     assert_eq!(chosen((BILLION + 1, 0), (BILLION - 1, 0)), id("b"));
     assert_eq!(chosen((9, 1), (5, 0)), id("a"));
 }
-
-#[test]
-fn the_nulls_in_the_status_of_the_previous_release_are_read() {
-    let json = r#"{"reason_kind":null,"member":{"integrity":{"keys_differ":null}}}"#;
-    let status: Status = serde_json::from_str(json).unwrap();
-    assert_eq!(status.reason_kind, crate::ReasonKind::Other);
-    assert!(!status.member.unwrap().integrity.unwrap().keys_differ);
-}

@@ -14,7 +14,7 @@ pub(crate) const MIN_VERSION: HeaderName = HeaderName::from_static("x-min-cluste
 pub(crate) const CLUSTER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
-/// In etch's requests and successful responses. It tells etch from etcd. Members of 0.7.0 look for this name.
+/// In etch's requests and successful responses. It tells etch from etcd. Other releases look for this name.
 const ETCH: HeaderName = HeaderName::from_static("x-etch-checks-terms");
 /// In the requests and successful responses of a member that runs with `--avoid-leadership`.
 pub(crate) const AVOIDS_LEADERSHIP: HeaderName =

@@ -136,11 +136,7 @@ impl Column {
             Self::Connections | Self::Watchers => count.to_string(),
             _ => rounded(per_second),
         };
-        let is_complete = match self {
-            Self::Time | Self::Connections | Self::Watchers => answer.has_costs,
-            Self::Failed => answer.has_failures,
-            _ => true,
-        };
+        let is_complete = self != Self::Failed || answer.has_failures;
         match count {
             _ if is_complete => text,
             0 => "?".to_owned(),
@@ -171,7 +167,7 @@ pub struct View {
 const PREFIX: &str = "PREFIX";
 /// The width from which a terminal has room for all columns, and for the names.
 const WIDE: usize = 118;
-/// Explains the cells of a response without `has_failures`. Such a response may lack `has_costs` too.
+/// Explains the cells of a response without `has_failures`.
 const INCOMPLETE: &str = "? and +: a member is too old to report these numbers";
 
 impl View {
@@ -305,7 +301,7 @@ impl Display {
         }
         let mut chosen = TopResponse { counted_ms: answer.counted_ms, ..TopResponse::default() };
         (chosen.header, chosen.total) = (answer.header, answer.total);
-        (chosen.has_costs, chosen.has_failures) = (answer.has_costs, answer.has_failures);
+        (chosen.has_costs, chosen.has_failures) = (true, answer.has_failures);
         for (heading, list) in view.lists(answer) {
             *match heading {
                 PREFIX => &mut chosen.prefixes,
@@ -341,10 +337,8 @@ impl Display {
                     load.received_bytes,
                     load.sent_bytes,
                 );
-                if answer.has_costs {
-                    let _ = writeln!(out, "\"TimeUs\" : {}", load.time_us);
-                }
-                if answer.has_costs && *kind != "Prefix" {
+                let _ = writeln!(out, "\"TimeUs\" : {}", load.time_us);
+                if *kind != "Prefix" {
                     let _ = writeln!(out, "\"Connections\" : {}", load.connections);
                     let _ = writeln!(out, "\"Watchers\" : {}", load.watchers);
                 }
@@ -370,7 +364,6 @@ mod tests {
         };
         let answer = TopResponse {
             counted_ms: 2000,
-            has_costs: true,
             has_failures: true,
             total: Some(Load { reads: 31, sent_bytes: 4300, ..Load::default() }),
             prefixes: vec![one("/a/", 1, 4000), one("/b/", 30, 300), one("/c/", 29, 0)],
@@ -405,11 +398,10 @@ mod tests {
     }
 
     /// A response with one client, and the view of its table.
-    fn of_client(load: Load, has_costs: bool, sort: &str) -> (TopResponse, View) {
+    fn of_client(load: Load, has_failures: bool, sort: &str) -> (TopResponse, View) {
         let client = NamedLoad { name: "10.0.0.1".into(), load: Some(load), ..<_>::default() };
         let addresses = vec![client];
-        let answer = TopResponse { counted_ms: 2000, has_costs, addresses, ..<_>::default() };
-        let answer = TopResponse { has_failures: has_costs, ..answer };
+        let answer = TopResponse { counted_ms: 2000, has_failures, addresses, ..<_>::default() };
         let sort = Column::named(sort).expect("a column");
         (answer, View { by: By::All, sort, members: Vec::new(), filter: String::new(), limit: 10 })
     }
@@ -430,19 +422,14 @@ mod tests {
 
     #[test]
     fn what_a_member_has_not_reported_is_not_shown_as_zero() {
-        let row = |has_costs| {
-            let load = Load { time_us: 1_600_000, watchers: 2000, ..Load::default() };
-            let (answer, view) = of_client(load, has_costs, "watchers");
-            assert_eq!(view.text(&answer).contains(INCOMPLETE), !has_costs);
-            view.cells(&answer, "CLIENT", &answer.addresses, WIDE).1[0][8..].join(", ")
+        let cell = |failed, has_failures| {
+            let load = Load { failed, ..Load::default() };
+            let (answer, view) = of_client(load, has_failures, "failed");
+            assert_eq!(view.text(&answer).contains(INCOMPLETE), !has_failures);
+            Column::Failed.cell(&load, &answer)
         };
-        assert_eq!(row(true), "800 ms, 0, 2000, 10.0.0.1");
-        assert_eq!(row(false), "800 ms+, ?, 2000+, 10.0.0.1");
-        let failed = |has_failures| {
-            let answer = TopResponse { has_costs: true, has_failures, ..<_>::default() };
-            Column::Failed.cell(&Load::default(), &answer)
-        };
-        assert_eq!([failed(true), failed(false)], ["0", "?"]);
+        assert_eq!([cell(0, true), cell(40, true)], ["0", "20"]);
+        assert_eq!([cell(0, false), cell(40, false)], ["?", "20+"]);
     }
 
     #[test]

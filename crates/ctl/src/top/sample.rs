@@ -111,8 +111,8 @@ fn between(before: &TopResponse, after: &TopResponse) -> TopResponse {
         prefixes: named(&before.prefixes, &after.prefixes),
         users: named(&before.users, &after.users),
         addresses: named(&before.addresses, &after.addresses),
-        has_costs: after.has_costs,
         has_failures: after.has_failures,
+        ..TopResponse::default()
     }
 }
 
@@ -125,11 +125,10 @@ pub fn sum<'a>(answers: impl ExactSizeIterator<Item = &'a TopResponse>) -> Optio
     if answers.len() == 0 {
         return None;
     }
-    let mut sum = TopResponse { has_costs: true, has_failures: true, ..TopResponse::default() };
+    let mut sum = TopResponse { has_failures: true, ..TopResponse::default() };
     let mut kinds = [BTreeMap::new(), BTreeMap::new(), BTreeMap::new()];
     for answer in answers {
         sum.header = sum.header.or(answer.header);
-        sum.has_costs &= answer.has_costs;
         sum.has_failures &= answer.has_failures;
         sum.counted_ms = sum.counted_ms.max(answer.counted_ms);
         let total = sum.total.unwrap_or_default();
@@ -188,12 +187,12 @@ mod tests {
             let mut answer = answer(counted_ms, &[("a", 0)]);
             let load = Some(Load { time_us, connections: 3, watchers: 2000, ..Load::default() });
             (answer.total, answer.users[0].load) = (load, load);
-            TopResponse { has_costs: true, ..answer }
+            TopResponse { has_failures: true, ..answer }
         };
         assert_eq!(between(&of(1000, 50), &of(3000, 50)), of(2000, 0));
         assert_eq!(between(&of(1000, 50), &of(3000, 70)), of(2000, 20));
-        let has_costs = |other| sum([other, of(1, 1)].iter()).is_some_and(|sum| sum.has_costs);
-        assert_eq!((has_costs(of(1, 1)), has_costs(answer(1, &[]))), (true, false));
+        let is_complete = |other| sum([other, of(1, 1)].iter()).is_some_and(|sum| sum.has_failures);
+        assert_eq!((is_complete(of(1, 1)), is_complete(answer(1, &[]))), (true, false));
     }
 
     #[test]

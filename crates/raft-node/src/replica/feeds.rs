@@ -296,7 +296,6 @@ impl<T: Caller> Node<T> {
                 applied: self.view.applied(),
                 connected_ms,
                 has_only_etch: self.view.has_only_etch(),
-                allows_transfer_time: true,
                 ..Heartbeat::default()
             }
         });

@@ -111,8 +111,6 @@ pub struct Heartbeat {
     /// Whether every member is known to run etch.
     #[serde(rename = "has_only_recent_etch")]
     pub has_only_etch: bool,
-    /// Always true. A relay of 0.7.0 passes the age of a proposal on only if it reads this field.
-    pub allows_transfer_time: bool,
     /// The applied index of the cluster member at the start of the replication chain.
     pub applied: u64,
     /// How often the source has found the replica's digest equal to its own.
@@ -180,10 +178,8 @@ mod tests {
 
     #[test]
     fn a_heartbeat_has_the_field_names_of_the_previous_release() {
-        let heartbeat =
-            Heartbeat { has_only_etch: true, allows_transfer_time: true, ..Heartbeat::default() };
+        let heartbeat = Heartbeat { has_only_etch: true, ..Heartbeat::default() };
         let json = serde_json::to_value(heartbeat).expect("JSON");
         assert_eq!(json["has_only_recent_etch"], true);
-        assert_eq!(json["allows_transfer_time"], true);
     }
 }

@@ -121,6 +121,7 @@ pub fn top(net: &NetThreadState) -> Reply {
         }),
         users: loads(top.users, |name| named(String::from_utf8_lossy(&name).into_owned())),
         addresses: loads(top.addresses, |name| named(address_text(&name))),
+        // Only `etchctl` 0.8.0 reads this field.
         has_costs: true,
         has_failures: true,
     };
