@@ -34,7 +34,8 @@ const MAX_GROUP_FIELD: u64 = i32::MAX as u64;
 const PROST_DEPTH: usize = 100;
 
 /// The reason why a protobuf message cannot be decoded. Displays as Go's error message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.message())]
 pub enum Broken {
     /// The bytes are not valid protobuf wire format.
     Format,
@@ -54,14 +55,6 @@ impl Broken {
         }
     }
 }
-
-impl std::fmt::Display for Broken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.message())
-    }
-}
-
-impl std::error::Error for Broken {}
 
 impl From<Broken> for Status {
     /// Returns the status with which a Go server answers a unary request that it cannot decode.

@@ -3,7 +3,7 @@
 //! etcd clients recognise an error by its message, so the message matters even more than the code.
 //! Operational errors, such as a full disk or an unreachable peer, do not belong in this table.
 
-use std::{borrow::Cow, fmt};
+use std::borrow::Cow;
 
 /// A gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -87,7 +87,8 @@ macro_rules! errors {
         ///
         /// The variants are named after the errors of etcd's `rpctypes` package, without the
         /// `ErrGRPC` prefix.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+        #[error("{}", self.message())]
         pub enum Error {
             $(#[doc = $text] $name,)*
         }
@@ -219,16 +220,10 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.message())
-    }
-}
-
-impl std::error::Error for Error {}
-
-/// The result of a gRPC call, as sent in the `grpc-status` and `grpc-message` trailers.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The result of a gRPC call, as sent in the `grpc-status` and `grpc-message` trailers. It is
+/// displayed as etcd formats it, for example in a watch's cancel reason.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("rpc error: code = {} desc = {message}", .code.name())]
 pub struct Status {
     /// The gRPC code.
     pub code: Code,
@@ -284,15 +279,6 @@ impl From<Error> for Status {
         Status::fixed(error.code(), message)
     }
 }
-
-impl fmt::Display for Status {
-    /// Formats the status as etcd does, for example in a watch's cancel reason.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "rpc error: code = {} desc = {}", self.code.name(), self.message)
-    }
-}
-
-impl std::error::Error for Status {}
 
 #[cfg(test)]
 mod tests {

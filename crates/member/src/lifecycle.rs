@@ -7,8 +7,8 @@
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::Duration;
-use std::{error, fmt, thread};
 
 use anyhow::anyhow;
 use etch_os::log_error;
@@ -29,35 +29,26 @@ pub enum End {
 }
 
 /// Why a member could not go on. It has logged the cause, and acknowledges nothing after it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
     /// A file of the data directory could not be written, or was removed or replaced.
+    #[error("storage has failed: {0}")]
     Storage(String),
     /// The member has lost entries that it had acknowledged, or has another history than its cluster. It must be
     /// removed from the cluster and added again.
+    #[error("acknowledged entries are lost: {0}")]
     LogLost(String),
     /// A thread has panicked: a bug in etch.
+    #[error("a thread panicked: {0}")]
     Panicked(String),
     /// A thread that the member needs has ended.
+    #[error("the thread {0} has ended")]
     ThreadEnded(String),
     /// With `--auto-join` or `--observer`: the member could not be started, or its data could not be replaced.
+    #[error("{0}")]
     Failed(String),
 }
-
-impl fmt::Display for Fatal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Storage(why) => write!(f, "storage has failed: {why}"),
-            Self::LogLost(why) => write!(f, "acknowledged entries are lost: {why}"),
-            Self::Panicked(why) => write!(f, "a thread panicked: {why}"),
-            Self::ThreadEnded(name) => write!(f, "the thread {name} has ended"),
-            Self::Failed(why) => f.write_str(why),
-        }
-    }
-}
-
-impl error::Error for Fatal {}
 
 /// The lifecycle stages that the member has reached. No field is ever reset.
 #[derive(Debug, Default)]

@@ -6,34 +6,20 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 /// Why a member cannot start. Each variant has the text for the operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     /// The member's data is wrong, so it must be replaced by a new member.
+    #[error(transparent)]
     Damaged(StartFailure),
     /// The member's data records that it was removed from its cluster.
+    #[error("{0}")]
     Removed(String),
     /// Another socket is bound to a listen address.
+    #[error(transparent)]
     AddressInUse(StartFailure),
     /// Any other reason. The data may be intact.
+    #[error("{0}")]
     Other(String),
-}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Damaged(failure) | Self::AddressInUse(failure) => failure.fmt(f),
-            Self::Removed(why) | Self::Other(why) => f.write_str(why),
-        }
-    }
-}
-
-impl Error for StartError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        match self {
-            Self::Damaged(failure) | Self::AddressInUse(failure) => failure.source(),
-            Self::Removed(_) | Self::Other(_) => None,
-        }
-    }
 }
 
 impl From<anyhow::Error> for StartError {

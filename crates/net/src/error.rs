@@ -3,7 +3,8 @@
 use std::{fmt, io};
 
 /// Why a host was not found or not reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct Error {
     text: String,
     cause: Cause,
@@ -75,14 +76,6 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-impl std::error::Error for Error {}
-
 impl From<Error> for io::Error {
     fn from(error: Error) -> io::Error {
         match error.cause {
@@ -98,17 +91,6 @@ pub fn with_context(context: impl fmt::Display, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), Context(context.to_string(), error))
 }
 
-#[derive(Debug)]
-struct Context(String, io::Error);
-
-impl fmt::Display for Context {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.0, self.1)
-    }
-}
-
-impl std::error::Error for Context {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.1)
-    }
-}
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: {1}")]
+struct Context(String, #[source] io::Error);

@@ -1,6 +1,5 @@
 //! The transport's callbacks into its owner, the server.
 
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 
@@ -58,21 +57,12 @@ pub trait Owner: Send + Sync + 'static {
 }
 
 /// Why an incoming snapshot was not installed. The error message is returned to the sender.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InstallError {
     /// The snapshot's database could not be read or stored.
+    #[error("failed to save KV snapshot ({0})")]
     Save(String),
     /// Raft did not accept the snapshot's `MsgSnap`.
+    #[error("failed to process raft message ({0})")]
     Process(String),
 }
-
-impl fmt::Display for InstallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            InstallError::Save(why) => write!(f, "failed to save KV snapshot ({why})"),
-            InstallError::Process(why) => write!(f, "failed to process raft message ({why})"),
-        }
-    }
-}
-
-impl std::error::Error for InstallError {}

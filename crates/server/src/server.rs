@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use std::{error, fmt, panic, thread};
+use std::{fmt, panic, thread};
 
 use etch_client::Client;
 use etch_member::lifecycle::{End, Fatal, Lifecycle};
@@ -25,46 +25,30 @@ pub struct Server {
 }
 
 /// Why a server has not started, or has not become ready.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// A flag is unknown or has a wrong value. Nothing was bound or stored.
+    #[error("{0}")]
     Flags(String),
     /// Startup failed because of a port, a file or the other members.
+    #[error("{0}")]
     Failed(String),
     /// The member has not reached a quorum within the timeout. It goes on trying.
+    #[error("the member has not reached a quorum in time")]
     Timeout,
     /// The member has stopped.
+    #[error("the member was {}", match .0 { End::Removed => "removed from its cluster", _ => "stopped" })]
     Ended(End),
     /// The member has failed.
-    Fatal(Fatal),
+    #[error("{0}")]
+    Fatal(#[source] Fatal),
     /// Another socket is bound to a listen address.
+    #[error(transparent)]
     AddressInUse(StartFailure),
     /// The member's data is damaged, so a retry fails too: replace or restore it.
+    #[error(transparent)]
     Damaged(StartFailure),
-}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Flags(why) | Self::Failed(why) => f.write_str(why),
-            Self::AddressInUse(failure) | Self::Damaged(failure) => failure.fmt(f),
-            Self::Timeout => f.write_str("the member has not reached a quorum in time"),
-            Self::Ended(End::Removed) => f.write_str("the member was removed from its cluster"),
-            Self::Ended(_) => f.write_str("the member was stopped"),
-            Self::Fatal(fatal) => fatal.fmt(f),
-        }
-    }
-}
-
-impl error::Error for StartError {
-    fn source(&self) -> Option<&(dyn error::Error + 'static)> {
-        match self {
-            Self::AddressInUse(failure) | Self::Damaged(failure) => failure.source(),
-            Self::Fatal(fatal) => Some(fatal),
-            _ => None,
-        }
-    }
 }
 
 /// The options of a [`Server`], from [`Server::builder`].

@@ -1,7 +1,7 @@
 //! Classifies failed connection attempts, so that callers can react to the cause.
 
 use std::error::Error;
-use std::{fmt, io};
+use std::io;
 
 pub use rustls::AlertDescription;
 
@@ -60,13 +60,6 @@ impl DialFault {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{1}")]
 struct DialError(DialFault, String);
-
-impl fmt::Display for DialError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.1)
-    }
-}
-
-impl Error for DialError {}

@@ -8,16 +8,9 @@ use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerInco
 use x509_parser::time::ASN1Time;
 
 /// A custom error that is passed through rustls.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(crate) struct Reason(pub(crate) String);
-
-impl std::fmt::Display for Reason {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Reason {}
 
 /// Rejects a client's certificate with a custom message.
 pub(crate) fn refusal(why: impl std::fmt::Display) -> Error {

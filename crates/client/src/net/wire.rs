@@ -1,6 +1,5 @@
 //! Adapts a connection to tonic, and records whether a failed request was sent.
 
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -59,20 +58,13 @@ impl Wire {
 }
 
 /// Why a request got no response.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{why}")]
 pub(crate) struct WireError {
     /// Whether the server has certainly not processed the request, and never will.
     pub never_left: bool,
     pub why: String,
 }
-
-impl fmt::Display for WireError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
-    }
-}
-
-impl std::error::Error for WireError {}
 
 impl Service<Request<Body>> for Wire {
     type Response = Response<ResponseBody>;

@@ -4,7 +4,6 @@
 //! a task sends the request, and holds the item for the next call. If no call comes, the task puts the
 //! item back. If that fails, the task keeps the item, and tries again when the handle is dropped.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,7 +45,8 @@ type Append = for<'a> fn(&'a Client, &'a [u8], &'a Bytes) -> BoxFuture<'a, Resul
 ///
 /// Process the item, or store it elsewhere. If the result of a request is unknown, the item may
 /// also be in the queue. Converting this error to an [`Error`] drops the item.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot put back the item of a canceled dequeue: {error}")]
 #[non_exhaustive]
 pub struct CloseError {
     /// The item of the canceled `dequeue`.
@@ -54,14 +54,6 @@ pub struct CloseError {
     /// The error of the last request.
     pub error: Error,
 }
-
-impl fmt::Display for CloseError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot put back the item of a canceled dequeue: {}", self.error)
-    }
-}
-
-impl std::error::Error for CloseError {}
 
 impl From<CloseError> for Error {
     fn from(failure: CloseError) -> Error {

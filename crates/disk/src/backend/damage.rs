@@ -1,16 +1,18 @@
 //! The error type for database corruption, and the list of corruption found in a file.
 
-use std::error::Error;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::{fmt, io};
 
 /// The maximum number of [`Damage`] records kept for one file.
 const FINDINGS_MAX: usize = 1000;
 
 /// Corruption in the database file. It is returned wrapped in an [`io::Error`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// The message omits the user key, because it reaches clients that may lack permission to read the key.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("db page {page}: {why}")]
 pub struct Damage {
     /// The ID of the first page of the damaged node.
     pub page: u64,
@@ -45,38 +47,18 @@ impl Damage {
     }
 }
 
-/// Omits the user key, because the message reaches clients that may lack permission to read the
-/// key.
-impl fmt::Display for Damage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "db page {}: {}", self.page, self.why)
-    }
-}
-
-impl Error for Damage {}
-
 impl From<Damage> for io::Error {
     fn from(damage: Damage) -> Self {
         Self::new(io::ErrorKind::InvalidData, damage)
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: {error}")]
 struct InFile {
     path: PathBuf,
+    #[source]
     error: io::Error,
-}
-
-impl fmt::Display for InFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.path.display(), self.error)
-    }
-}
-
-impl Error for InFile {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        Some(&self.error)
-    }
 }
 
 /// Puts the path of a file before an error's text. [`Damage::of`] still finds the cause.

@@ -4,7 +4,6 @@
 //! This module saves snapshot files atomically, loads the newest intact file that the WAL has a
 //! record of, and removes old files.
 
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -79,40 +78,25 @@ pub fn database_name(index: u64) -> String {
 }
 
 /// An error with a snapshot file.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum SnapError {
     /// An I/O operation failed.
+    #[error("snap: {path}: {error}")]
     Io {
         /// The file or directory being accessed.
         path: PathBuf,
         /// The underlying error.
+        #[source]
         error: io::Error,
     },
     /// The snapshot file is corrupt.
+    #[error("snap: {path}: {what}")]
     Corrupt {
         /// The file.
         path: PathBuf,
         /// A description of the corruption.
         what: &'static str,
     },
-}
-
-impl fmt::Display for SnapError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io { path, error } => write!(f, "snap: {}: {error}", path.display()),
-            Self::Corrupt { path, what } => write!(f, "snap: {}: {what}", path.display()),
-        }
-    }
-}
-
-impl std::error::Error for SnapError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Io { error, .. } => Some(error),
-            Self::Corrupt { .. } => None,
-        }
-    }
 }
 
 /// The result of [`Snapshotter::find`]: a snapshot, and the corrupt files that were skipped.

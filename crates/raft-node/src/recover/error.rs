@@ -1,7 +1,7 @@
 //! Why a data directory cannot be used, and whether the reason is damage.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
 use etch_disk::backend::Damage;
 use etch_disk::wal::WalError;
@@ -9,19 +9,25 @@ use etch_disk::wal::WalError;
 use crate::directory::{Finding, Purpose, Verdict};
 
 /// Why a directory cannot be served or changed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The WAL cannot be read or written.
-    Wal(WalError),
+    #[error("{0}")]
+    Wal(#[from] WalError),
     /// An I/O operation on this file or directory has failed.
-    Io(PathBuf, io::Error),
+    #[error("{}", with_path(.0, .1))]
+    Io(PathBuf, #[source] io::Error),
     /// A finding about the directory forbids the operation.
+    #[error("{0}")]
     Found(Finding),
     /// The content of a file is not what its place demands.
+    #[error("{0}")]
     Mismatch(String),
     /// The database records that this member was removed from its cluster.
+    #[error("the member has been permanently removed from the cluster")]
     Removed,
     /// The operation is not possible with this directory or this input.
+    #[error("{0}")]
     Refused(String),
 }
 
@@ -51,37 +57,9 @@ pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> RecoverError {
     move |error| RecoverError::Io(path.to_owned(), error)
 }
 
-impl fmt::Display for RecoverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Wal(error) => write!(f, "{error}"),
-            Self::Io(path, error) => {
-                let path = path.display().to_string();
-                let why = error.to_string();
-                // The database's errors already have the path.
-                if why.starts_with(&path) { f.write_str(&why) } else { write!(f, "{path}: {why}") }
-            }
-            Self::Removed => {
-                f.write_str("the member has been permanently removed from the cluster")
-            }
-            Self::Found(finding) => write!(f, "{finding}"),
-            Self::Mismatch(why) | Self::Refused(why) => f.write_str(why),
-        }
-    }
-}
-
-impl std::error::Error for RecoverError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Wal(error) => Some(error),
-            Self::Io(_, error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<WalError> for RecoverError {
-    fn from(error: WalError) -> Self {
-        Self::Wal(error)
-    }
+/// Puts the path before the error's text. The database's errors already have the path.
+fn with_path(path: &Path, error: &io::Error) -> String {
+    let path = path.display().to_string();
+    let why = error.to_string();
+    if why.starts_with(&path) { why } else { format!("{path}: {why}") }
 }

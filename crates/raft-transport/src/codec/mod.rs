@@ -6,8 +6,6 @@ mod input;
 mod message;
 mod msgapp;
 
-use std::fmt;
-
 use etch_api::pb::raftpb::{Entry, Message, MessageType};
 
 pub use decode::decode;
@@ -18,33 +16,24 @@ pub use msgapp::{AppendDecoder, AppendEncoder};
 pub const MAX_MESSAGE: u64 = 512 << 20;
 
 /// Why a stream cannot be decoded.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// A length or an entry count exceeds its limit.
+    #[error("error limit exceeded ({0})")]
     TooLarge(u64),
     /// Invalid protobuf.
+    #[error("malformed message: {0}")]
     Malformed(String),
     /// The frame type is unknown.
+    #[error("unknown frame type {0}")]
     UnknownFrame(u8),
     /// A message on a `msgapp` stream is not a `MsgApp`.
+    #[error("unexpected message type on a stream of appends")]
     NotAppend,
     /// The entry with this index does not directly follow the previous log index.
+    #[error("the entry {0} does not continue the log")]
     Gap(u64),
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::TooLarge(size) => write!(f, "error limit exceeded ({size})"),
-            Error::Malformed(why) => write!(f, "malformed message: {why}"),
-            Error::UnknownFrame(kind) => write!(f, "unknown frame type {kind}"),
-            Error::NotAppend => f.write_str("unexpected message type on a stream of appends"),
-            Error::Gap(index) => write!(f, "the entry {index} does not continue the log"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl From<prost::DecodeError> for Error {
     fn from(error: prost::DecodeError) -> Error {

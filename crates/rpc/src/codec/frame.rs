@@ -129,21 +129,14 @@ impl fmt::Debug for Reason {
 }
 
 /// An HTTP/2 connection error that the other side has caused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason:?}: {text}")]
 pub struct ProtocolError {
     /// The HTTP/2 error code that is sent to the other side in a GOAWAY frame.
     pub reason: Reason,
     /// What was wrong.
     pub text: &'static str,
 }
-
-impl fmt::Display for ProtocolError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.reason, self.text)
-    }
-}
-
-impl std::error::Error for ProtocolError {}
 
 /// Returns an HTTP/2 connection error, which ends the whole connection, as `Err`.
 pub(crate) fn fatal<T>(reason: Reason, text: &'static str) -> Result<T, ProtocolError> {
