@@ -178,6 +178,28 @@ const RAFT_USERS: &[&str] = &[
     "crates/raft-node/src/log.rs",
 ];
 
+/// The shipped code that may recover a poisoned lock. Other locks that ignore a panic are those of
+/// `parking_lot`.
+const POISON_USERS: &[&str] = &[
+    // The client and its libraries do not add `parking_lot` to the programs that use them.
+    "crates/client/",
+    "crates/net/",
+    "crates/overload/",
+    "crates/tls/",
+    // loom checks these locks, and has the interface of std.
+    "crates/member/src/inbox.rs",
+    "crates/member/src/threads/shared_driver.rs",
+    "crates/raft-node/src/view.rs",
+    "crates/state/src/auth/mod.rs",
+    "crates/state/src/lease/table.rs",
+    "crates/state/src/watch/queue.rs",
+    // With the locks of `parking_lot`, the public type `Server` would not be `UnwindSafe`.
+    "crates/member/src/lifecycle.rs",
+    "crates/member/src/thread_group.rs",
+    // The writer's lock in this file must be poisoned by a panic.
+    "crates/disk/src/backend/bolt.rs",
+];
+
 /// The page that says why we use each crate.
 const DECISIONS: &str = "docs/internals/decisions.md";
 
@@ -239,7 +261,12 @@ fn check_file(name: &str, text: &str, found: &mut Vec<String>) {
     if name.ends_with("tidy.rs") {
         return;
     }
+    let may_recover_locks =
+        !name.starts_with("crates/") || POISON_USERS.iter().any(|user| name.starts_with(user));
     for (at, line) in text.lines().enumerate() {
+        if line.contains("PoisonError::into_inner") && !may_recover_locks {
+            found.push(format!("{name}:{}: use a lock of `parking_lot`", at + 1));
+        }
         if let Some(word) = LEFT_OPEN.iter().find(|w| line.contains(*w)) {
             found.push(format!("{name}:{}: `{word}`: finish it or file it", at + 1));
         }
@@ -456,6 +483,13 @@ mod tests {
         assert_eq!(found(name, "//! A.\nread().context(\"a\")?;\n").len(), 1);
         assert_eq!(found(name, "//! A.\nread().with_context(|| name)?;\n").len(), 1);
         assert!(found(name, "//! A.\nparse(change.context())?;\n").is_empty());
+    }
+
+    #[test]
+    fn a_poisoned_lock_that_is_recovered_is_found_outside_the_exceptions() {
+        let text = "//! A.\nmutex.lock().unwrap_or_else(PoisonError::into_inner);\n";
+        assert_eq!(found("crates/rpc/src/a.rs", text).len(), 1);
+        assert!(found("crates/client/src/a.rs", text).is_empty());
     }
 
     #[test]

@@ -4,9 +4,10 @@
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use etch_disk::fs::{Disk, File, Open, RealDisk, absent_as_none};
+use parking_lot::Mutex;
 
 /// A directory that every archive has, and that only members create.
 const TIMELINES: &str = "timelines";
@@ -31,7 +32,7 @@ impl Directory {
             .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", self.root.display())))?;
         let Some(root) = root else { return Ok(()) };
         let timelines = self.root.join(TIMELINES).metadata();
-        let mut device = self.device.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut device = self.device.lock();
         if let Ok(timelines) = timelines {
             *device = Some(timelines.dev());
         } else if device.is_some_and(|device| device != root.dev()) {

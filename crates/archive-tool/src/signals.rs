@@ -2,11 +2,11 @@
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, process, thread};
 
 use etch_archive_store::Cancel;
+use parking_lot::Mutex;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -20,7 +20,7 @@ static WORK_DIRS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// Registers `dir` for removal if a signal ends the process.
 pub fn remove_at_exit(dir: &Path) {
-    WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).push(dir.into());
+    WORK_DIRS.lock().push(dir.into());
 }
 
 /// Installs signal handlers. The first signal triggers `cancel`. A second signal exits the process,
@@ -34,7 +34,7 @@ pub fn cancel_on_signal(cancel: Cancel) -> io::Result<()> {
         signals.next();
         cancel.cancel();
         signals.next();
-        let dirs = WORK_DIRS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let dirs = WORK_DIRS.lock().clone();
         // Remove the directories on another thread, because the removal may block too.
         let _ = thread::Builder::new()
             .spawn(move || dirs.iter().for_each(|dir| drop(fs::remove_dir_all(dir))));

@@ -4,13 +4,14 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use etch_disk::backend::Snapshot;
 use etch_disk::fs::Disk;
 use etch_raft_node::{Identity, Position};
 use etch_state::StateConfig;
 use etch_state::raise::LastRaise;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::{JUMP_MIN_MS, Reading};
 use crate::{Base, End, Error, Mark, Timeline, Trial};
@@ -234,7 +235,7 @@ pub(crate) struct Inner {
 
 impl Shared {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the member's applied position, and timestamps the position if it has advanced. The

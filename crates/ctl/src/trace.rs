@@ -4,10 +4,11 @@
 use std::collections::HashSet;
 use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError, mpsc};
+use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
@@ -75,8 +76,8 @@ impl Notes {
     /// changed.
     fn connection(&self, command: &str, note: &Note) -> Option<String> {
         let endpoint = note.endpoint.clone();
-        let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut refusing = self.refusing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lost = self.lost.lock();
+        let mut refusing = self.refusing.lock();
         match note.message.as_str() {
             "not serving" => {
                 let line =

@@ -1,11 +1,12 @@
 //! The state of the data comparison with the voters, shared between a member's threads.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use etch_raft_node::comparison::{Judge, Origin};
 use etch_state::digest::Digests;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// The shared state of the continuous comparison of this member's data with the voters'.
@@ -48,12 +49,12 @@ impl Comparison {
     }
 
     pub(crate) fn judge(&self) -> MutexGuard<'_, Judge> {
-        self.judge.lock().unwrap_or_else(PoisonError::into_inner)
+        self.judge.lock()
     }
 
     /// The voters whose data was an unverified snapshot in the last round. May include this member.
     pub(crate) fn copies(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
+        self.copies.lock()
     }
 
     /// Returns the reason why this member must not be promoted now, if any.

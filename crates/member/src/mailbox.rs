@@ -1,8 +1,8 @@
 //! The result queue of a network thread. A batch takes one lock and one wake-up.
 
 use std::mem;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::inbox::Outcome;
@@ -20,7 +20,7 @@ impl Mailbox {
         if batch.is_empty() {
             return;
         }
-        self.outcomes.lock().unwrap_or_else(PoisonError::into_inner).append(batch);
+        self.outcomes.lock().append(batch);
         self.filled.notify_one();
     }
 
@@ -32,6 +32,6 @@ impl Mailbox {
     /// Waits for a wake-up, then moves all outcomes to `out`, which must be empty.
     pub async fn receive(&self, out: &mut Vec<(usize, Outcome)>) {
         self.filled.notified().await;
-        mem::swap(&mut *self.outcomes.lock().unwrap_or_else(PoisonError::into_inner), out);
+        mem::swap(&mut *self.outcomes.lock(), out);
     }
 }

@@ -2,9 +2,9 @@
 //! state, and the queue to its node.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use etch_state::lease::Lessor;
 use etch_state::members::Members;
 use etch_state::mvcc::Store;
 use etch_state::watch::Hub;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use prost::Message as _;
 use tokio::sync::{Notify, oneshot};
 
@@ -102,17 +103,17 @@ pub struct Member {
 impl Member {
     /// The member table.
     pub fn members(&self) -> RwLockReadGuard<'_, Members> {
-        self.members.read().unwrap_or_else(PoisonError::into_inner)
+        self.members.read()
     }
 
     /// The alarms.
     pub fn alarms(&self) -> RwLockReadGuard<'_, Alarms> {
-        self.alarms.read().unwrap_or_else(PoisonError::into_inner)
+        self.alarms.read()
     }
 
     /// The results of the integrity checks.
     pub fn integrity(&self) -> MutexGuard<'_, Integrity> {
-        self.integrity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.integrity.lock()
     }
 
     /// Proposes a request and waits for its outcome. Not for hot paths.

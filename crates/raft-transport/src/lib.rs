@@ -46,8 +46,3 @@ pub use transport::Transport;
 
 /// The body of a request or of a response on the server's side.
 pub type PlainBody = std::pin::Pin<Box<dyn http_body::Body<Data = bytes::Bytes, Error = BoxError>>>;
-
-/// Locks a mutex and ignores poisoning, because the data behind these locks is always consistent.
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

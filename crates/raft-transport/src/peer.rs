@@ -1,18 +1,18 @@
 //! The state of one peer: its URLs, reachability and send queues.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
 use etch_net::Address;
 use http::HeaderMap;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::header;
-use crate::lock;
 use crate::queue::{Bounds, Queue};
 use crate::stats::Counters;
 
@@ -154,12 +154,12 @@ impl Peer {
     }
 
     pub(crate) fn set_urls(&self, urls: Vec<Address>) {
-        *lock(&self.urls) = Urls { all: urls, at: 0 };
+        *self.urls.lock() = Urls { all: urls, at: 0 };
     }
 
     /// Adds a URL that is tried next. Returns whether it is new.
     pub(crate) fn add_url(&self, url: Address) -> bool {
-        let mut urls = lock(&self.urls);
+        let mut urls = self.urls.lock();
         let is_new = !urls.all.contains(&url);
         if is_new {
             urls.at = urls.all.len();
@@ -170,13 +170,13 @@ impl Peer {
 
     /// Returns the URL to dial next, and the number of URLs that the peer has.
     pub(crate) fn url(&self) -> Option<(Address, usize)> {
-        let urls = lock(&self.urls);
+        let urls = self.urls.lock();
         urls.all.get(urls.at).map(|url| (url.clone(), urls.all.len()))
     }
 
     /// Switches to the peer's next URL, if the failed `url` is still the current URL.
     pub(crate) fn rotate_url(&self, url: &Address) {
-        let mut urls = lock(&self.urls);
+        let mut urls = self.urls.lock();
         if urls.all.get(urls.at) == Some(url) {
             urls.at = (urls.at + 1) % urls.all.len();
         }
@@ -184,13 +184,13 @@ impl Peer {
 
     /// Returns when the peer became reachable, or `None` if it is unreachable.
     pub(crate) fn active_since(&self) -> Option<Instant> {
-        *lock(&self.active)
+        *self.active.lock()
     }
 
     /// Marks the peer as reachable. Returns `true` if it was unreachable before.
     pub(crate) fn activate(&self) -> bool {
         self.record_response();
-        let mut active = lock(&self.active);
+        let mut active = self.active.lock();
         let is_new = active.is_none();
         active.get_or_insert_with(Instant::now);
         self.counters.active.store(true, Relaxed);
@@ -199,7 +199,7 @@ impl Peer {
 
     /// Marks the peer as unreachable. Returns `true` if it was reachable before.
     pub(crate) fn deactivate(&self) -> bool {
-        let was_active = lock(&self.active).take().is_some();
+        let was_active = self.active.lock().take().is_some();
         self.counters.active.store(false, Relaxed);
         if was_active {
             self.counters.observe_disconnection();
@@ -236,7 +236,7 @@ impl Peer {
     /// Whether the peer's `message` stream was opened by etch. Without that stream, the last
     /// response decides.
     pub(crate) fn is_etch(&self) -> bool {
-        match &lock(&self.channels).messages {
+        match &self.channels.lock().messages {
             Some(stream) => stream.is_etch,
             None => self.has_answered_as_etch.load(Relaxed),
         }
@@ -244,7 +244,7 @@ impl Peer {
 
     /// Whether the peer's `message` stream was opened by etcd.
     pub(crate) fn is_etcd(&self) -> bool {
-        lock(&self.channels).messages.as_ref().is_some_and(|stream| stream.is_etcd)
+        self.channels.lock().messages.as_ref().is_some_and(|stream| stream.is_etcd)
     }
 
     /// Queues each message on a suitable open stream, or else for a POST request. Returns a summary
@@ -257,7 +257,7 @@ impl Peer {
         let mut dropped: Option<Dropped> = None;
         let mut writers = [None, None];
         let mut has_posts = false;
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         for message in messages {
             let kind = message.r#type();
             let Channels { appends, messages, posts, .. } = &mut *channels;
@@ -294,7 +294,7 @@ impl Peer {
     /// Registers a stream that the peer has opened. Returns its serial number and whether it replaces another; `None`
     /// if the peer is closed.
     pub(crate) fn attach(&self, kind: StreamKind, request: &HeaderMap) -> Option<(u64, bool)> {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         if channels.is_closed {
             return None;
         }
@@ -323,7 +323,7 @@ impl Peer {
         batch: &mut VecDeque<Message>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         let is_closed = channels.is_closed;
         let Some(attached) = channels.current(kind, serial) else { return Poll::Ready(()) };
         if attached.channel.queue.is_empty() {
@@ -342,7 +342,7 @@ impl Peer {
 
     /// Returns whether the peer has opened a `message` stream on which we can send.
     pub(crate) fn is_attached(&self) -> bool {
-        lock(&self.channels).messages.is_some()
+        self.channels.lock().messages.is_some()
     }
 
     /// Records that a stream that we have opened to the peer is up, or has ended.
@@ -359,7 +359,7 @@ impl Peer {
     /// Unregisters a raft stream that the peer had opened. Returns false if the stream was already
     /// replaced or closed.
     pub(crate) fn detach(&self, kind: StreamKind, serial: u64) -> bool {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         let is_current = channels.current(kind, serial).is_some();
         let old = if is_current { channels.stream(kind).take() } else { None };
         let is_closed = channels.is_closed;
@@ -378,7 +378,7 @@ impl Peer {
     }
 
     fn pop_post(&self) -> Option<Message> {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         let posts = &mut channels.posts;
         let message = posts.queue.pop();
         if posts.queue.is_empty() {
@@ -391,13 +391,13 @@ impl Peer {
 
     /// Discards the messages that wait to be sent as POST requests.
     pub(crate) fn clear_posts(&self) {
-        lock(&self.channels).posts = Channel::default();
+        self.channels.lock().posts = Channel::default();
     }
 
     /// Closes all streams and clears the queues. If `drain` is set, each stream first sends its
     /// queued messages. Returns the kinds of the streams that were open.
     pub(crate) fn close(&self, drain: bool) -> Vec<StreamKind> {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         let closed = Channels { is_closed: true, ..Channels::default() };
         let mut old = std::mem::replace(&mut *channels, closed);
         let mut open = Vec::new();

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::lock;
 use crate::peer::StreamKind;
 use crate::transport::{Command, Transport};
 use crate::{post, probe, stream};
@@ -37,7 +36,7 @@ impl Transport {
     /// Runs the outgoing tasks until [`Transport::stop`]. Call it once, within a `LocalSet`. A task's panic is
     /// propagated.
     pub async fn run(self: Arc<Self>) {
-        let Some(mut inbox) = lock(&self.inbox).take() else { return };
+        let Some(mut inbox) = self.inbox.lock().take() else { return };
         let mut tasks = Tasks::default();
         loop {
             let command = tokio::select! {

@@ -1,11 +1,10 @@
 //! Counters for the `etcd_network_*` metrics.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::lock;
+use parking_lot::Mutex;
 
 /// The histogram buckets for round-trip times, in seconds.
 const ROUND_TRIP: Buckets = Buckets { first: 0.0001, count: 16 };
@@ -160,7 +159,7 @@ impl Counters {
     }
 
     pub(crate) fn observe_round_trip(&self, time: Duration) {
-        let mut locked = lock(&self.locked);
+        let mut locked = self.locked.lock();
         locked.round_trips.observe(time);
         locked.recent_round_trips.push_front(time);
         locked.recent_round_trips.truncate(RECENT_ROUND_TRIPS);
@@ -169,16 +168,16 @@ impl Counters {
     /// The peer may come back as another process, so the recent round trips no longer describe it.
     pub(crate) fn observe_disconnection(&self) {
         self.disconnected.fetch_add(1, Relaxed);
-        lock(&self.locked).recent_round_trips.clear();
+        self.locked.lock().recent_round_trips.clear();
     }
 
     pub(crate) fn snapshot_begins(&self, direction: Direction) {
-        lock(&self.locked).transfers(direction).in_flight += 1;
+        self.locked.lock().transfers(direction).in_flight += 1;
     }
 
     /// Records the end of a snapshot transfer. `took` is its duration, or `None` if it failed.
     pub(crate) fn snapshot_ends(&self, direction: Direction, took: Option<Duration>) {
-        let mut locked = lock(&self.locked);
+        let mut locked = self.locked.lock();
         let transfers = locked.transfers(direction);
         transfers.in_flight -= 1;
         match took {
@@ -191,7 +190,7 @@ impl Counters {
     }
 
     pub(crate) fn read(&self) -> PeerStats {
-        let locked = lock(&self.locked);
+        let locked = self.locked.lock();
         PeerStats {
             member: self.member,
             is_peer: self.is_peer.load(Relaxed),

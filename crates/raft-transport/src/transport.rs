@@ -2,17 +2,19 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
 use etch_net::Address;
 use etch_net::http_client::{Client, Dialer};
 use http::HeaderMap;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 
+use crate::codec;
 use crate::event::Event;
 use crate::header::{self, Refused};
 use crate::owner::Owner;
@@ -21,7 +23,6 @@ use crate::queue::Bounds;
 use crate::settings::Settings;
 use crate::snapshot::{Outgoing, SnapshotSource};
 use crate::stats::Stats;
-use crate::{codec, lock};
 
 /// The maximum number of remotes: senders that are not known as members yet. Few members join a
 /// cluster at the same time.
@@ -119,7 +120,7 @@ impl Transport {
     /// Ends all streams and [`Transport::run`]. Snapshots under way are reported as not delivered.
     pub fn stop(&self) {
         let peers = {
-            let mut peers = self.peers_mut();
+            let mut peers = self.peers.write();
             self.is_stopped.store(true, Relaxed);
             std::mem::take(&mut *peers)
         };
@@ -129,7 +130,7 @@ impl Transport {
         self.command(Command::Stop);
         // If `run` was never called, snapshots may still be in the command queue. Dropping them
         // reports them as not delivered.
-        drop(lock(&self.inbox).take());
+        drop(self.inbox.lock().take());
     }
 
     /// Enqueues messages in order, without blocking. Messages to unknown members are dropped. If a
@@ -198,7 +199,7 @@ impl Transport {
             return;
         }
         let parsed = urls.iter().filter_map(|url| Address::of_url(url).ok()).collect();
-        let mut peers = self.peers_mut();
+        let mut peers = self.peers.write();
         if self.is_stopped() {
             return;
         }
@@ -231,7 +232,7 @@ impl Transport {
     /// Removes a peer. Open streams still send their queued messages, from which the peer learns of
     /// its removal.
     pub fn remove_peer(&self, member: u64) {
-        let mut peers = self.peers_mut();
+        let mut peers = self.peers.write();
         let Some(peer) = peers.remove(&member) else { return };
         // Send `Leave` while holding the lock. Otherwise, if the peer is added again concurrently,
         // `Leave` could stop the new tasks.
@@ -249,7 +250,7 @@ impl Transport {
         }
         let parsed: Vec<Address> =
             urls.iter().filter_map(|url| Address::of_url(url).ok()).collect();
-        let mut peers = self.peers_mut();
+        let mut peers = self.peers.write();
         let remotes = peers.values().filter(|peer| !peer.counters.is_peer.load(Relaxed)).count();
         let is_full = remotes >= REMOTES_MAX;
         if parsed.is_empty() || is_full || peers.contains_key(&member) || self.is_stopped() {
@@ -308,7 +309,7 @@ impl Transport {
 
     /// Returns the current statistics of all peers, for the metrics.
     pub fn stats(&self) -> Stats {
-        Stats { peers: self.peers().values().map(|peer| peer.counters.read()).collect() }
+        Stats { peers: self.peers.read().values().map(|peer| peer.counters.read()).collect() }
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -326,7 +327,7 @@ impl Transport {
     }
 
     pub(crate) fn peer(&self, member: u64) -> Option<Arc<Peer>> {
-        self.peers().get(&member).cloned()
+        self.peers.read().get(&member).cloned()
     }
 
     pub(crate) fn log(&self, event: Event) {
@@ -336,7 +337,7 @@ impl Transport {
     /// Logs an event with a rate limit.
     pub(crate) fn log_rate_limited(&self, member: u64, what: &'static str, event: Event) {
         let now = Instant::now();
-        let mut repeated = lock(&self.repeated);
+        let mut repeated = self.repeated.lock();
         repeated.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
         if repeated.len() < LOGGED_EVENTS_MAX && !repeated.contains_key(&(member, what)) {
             repeated.insert((member, what), now);
@@ -446,13 +447,5 @@ impl Transport {
     /// which reports a snapshot as not delivered.
     fn command(&self, command: Command) {
         let _ = self.commands.send(command);
-    }
-
-    fn peers(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
-        self.peers.read().unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-
-    fn peers_mut(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<Peer>>> {
-        self.peers.write().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }

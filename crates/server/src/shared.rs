@@ -1,8 +1,8 @@
 //! The state that all network threads share for their clients' calls.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -14,6 +14,7 @@ use etch_member::background::BackgroundPool;
 use etch_member::clock::unix_ms;
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_state::Reply;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use crate::auth::Authenticator;
@@ -199,7 +200,7 @@ impl Shared {
 
     /// The last results of the monitor. The caller must not keep the guard.
     pub fn monitored(&self) -> MutexGuard<'_, MonitorResults> {
-        self.monitored.lock().unwrap_or_else(PoisonError::into_inner)
+        self.monitored.lock()
     }
 
     /// The figures of the member for its status.

@@ -1,8 +1,8 @@
 //! The newest slow requests, for the console.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 const MAX_RECENT: usize = 20;
@@ -26,12 +26,12 @@ pub struct RecentSlowRequests(Mutex<VecDeque<SlowRequest>>);
 impl RecentSlowRequests {
     /// Returns the recorded slow requests, newest first.
     pub fn list(&self) -> Vec<SlowRequest> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        self.0.lock().iter().cloned().collect()
     }
 
     /// Records a slow request, and drops the oldest if the list is full.
     pub fn add(&self, request: SlowRequest) {
-        let mut requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.0.lock();
         requests.push_front(request);
         requests.truncate(MAX_RECENT);
     }

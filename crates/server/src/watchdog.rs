@@ -4,9 +4,10 @@
 //! network thread and each acceptor of a client port therefore reports its progress here. Probing
 //! the port instead would reach only one thread.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How often an idle thread or acceptor reports.
@@ -19,19 +20,15 @@ pub struct Watchdog(Arc<Mutex<Vec<Instant>>>);
 impl Watchdog {
     /// Adds a reporter. A reporter that is dropped counts as stalled.
     pub fn add(&self) -> Reporter {
-        let mut times = self.times();
+        let mut times = self.0.lock();
         times.push(Instant::now());
         Reporter { watchdog: self.clone(), index: times.len() - 1 }
     }
 
     /// How long the most overdue report has been overdue.
     pub fn longest_stall(&self) -> Duration {
-        let age = self.times().iter().map(Instant::elapsed).max().unwrap_or_default();
+        let age = self.0.lock().iter().map(Instant::elapsed).max().unwrap_or_default();
         age.saturating_sub(REPORT_INTERVAL)
-    }
-
-    fn times(&self) -> MutexGuard<'_, Vec<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -44,7 +41,7 @@ pub struct Reporter {
 impl Reporter {
     /// Records that the caller serves clients now.
     pub fn report(&self) {
-        self.watchdog.times()[self.index] = Instant::now();
+        self.watchdog.0.lock()[self.index] = Instant::now();
     }
 }
 

@@ -388,7 +388,7 @@ mod tests {
         state.apply([(1, 1, &entry)].into_iter(), &mut done);
         file.commit(&mut state.take_commit().0).unwrap();
         let again = open(&file).unwrap();
-        assert_eq!(again.shared_alarms().read().unwrap().list(AlarmType::None).len(), 1);
+        assert_eq!(again.shared_alarms().read().list(AlarmType::None).len(), 1);
     }
 
     #[test]

@@ -6,9 +6,9 @@
 //! which members fetch each other's digests.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use etch_api::pb::etcdserverpb::AlarmType;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::View;
@@ -59,23 +59,19 @@ struct Rings {
 }
 
 impl Digests {
-    fn rings(&self) -> MutexGuard<'_, Rings> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The digest after the last applied entry.
     pub fn latest(&self) -> Digest {
-        self.rings().newest.back().copied().unwrap_or_default()
+        self.0.lock().newest.back().copied().unwrap_or_default()
     }
 
     /// The newest checkpoint digest. Members retain checkpoints longer than other digests.
     pub fn checkpoint(&self) -> Option<Digest> {
-        self.rings().checkpoints.back().copied()
+        self.0.lock().checkpoints.back().copied()
     }
 
     /// The digest after this entry, if it is kept.
     pub fn at(&self, index: u64) -> Option<Digest> {
-        let rings = self.rings();
+        let rings = self.0.lock();
         [&rings.newest, &rings.checkpoints].into_iter().find_map(|ring| {
             ring.binary_search_by_key(&index, |digest| digest.index).ok().map(|at| ring[at])
         })
@@ -108,10 +104,9 @@ pub(crate) struct Recorder {
 impl Recorder {
     /// Hashes members and alarms. Names and URLs are left out: old releases of etcd did not keep them in the database.
     pub fn read_members(&mut self, tables: &Tables) {
-        let alarms =
-            tables.alarms.read().unwrap_or_else(PoisonError::into_inner).list(AlarmType::None);
+        let alarms = tables.alarms.read().list(AlarmType::None);
         let alarms = alarms.iter().map(|a| hash_row(&[b"alarm"], &[a.member_id, a.alarm as u64]));
-        let members = tables.members.read().unwrap_or_else(PoisonError::into_inner);
+        let members = tables.members.read();
         let members = members.iter().map(|m| hash_row(&[], &[m.id, m.is_learner.into()]));
         self.members = members.chain(alarms).fold(0, u64::wrapping_add);
     }
@@ -133,7 +128,7 @@ impl Recorder {
 
     /// Moves the digests that `record` has computed to the shared `digests`, where other threads can read them.
     pub fn publish(&mut self, digests: &Digests) {
-        let mut rings = digests.rings();
+        let mut rings = digests.0.lock();
         self.unpublished.drain(..).for_each(|digest| rings.push(digest));
     }
 
@@ -141,6 +136,6 @@ impl Recorder {
     pub fn publish_alone(&mut self, digests: &Digests) {
         let mut rings = Rings::default();
         self.unpublished.drain(..).for_each(|digest| rings.push(digest));
-        *digests.rings() = rings;
+        *digests.0.lock() = rings;
     }
 }

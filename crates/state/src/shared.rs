@@ -1,10 +1,11 @@
 //! The parts of the replicated state that any thread may read, also while entries are applied.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use etch_api::pb::etcdserverpb::AlarmType;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::alarm::Alarms;
 use crate::auth::Auth;
@@ -58,16 +59,16 @@ impl Tables {
 
     /// Whether lease checkpoints are stored: with the feature gate, and from cluster version 3.6 on.
     pub fn persists_checkpoints(&self) -> bool {
-        let members = self.members.read().unwrap_or_else(PoisonError::into_inner);
+        let members = self.members.read();
         self.persist_checkpoints || members.storage_version().is_some()
     }
 
     pub fn members_mut(&self) -> RwLockWriteGuard<'_, Members> {
-        self.members.write().unwrap_or_else(PoisonError::into_inner)
+        self.members.write()
     }
 
     pub fn alarms_mut(&self) -> RwLockWriteGuard<'_, Alarms> {
-        self.alarms.write().unwrap_or_else(PoisonError::into_inner)
+        self.alarms.write()
     }
 }
 
@@ -122,7 +123,7 @@ impl SharedState {
 
     /// The member table.
     pub fn members(&self) -> RwLockReadGuard<'_, Members> {
-        self.tables.members.read().unwrap_or_else(PoisonError::into_inner)
+        self.tables.members.read()
     }
 
     /// A reply with only the revision.

@@ -5,7 +5,7 @@ use std::iter::Peekable;
 use std::mem;
 use std::ops::{Deref, RangeBounds};
 use std::path::Path;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use etch_api::Error;
@@ -13,6 +13,7 @@ use etch_api::pb::raftpb::{self, ConfChange, EntryType};
 use etch_disk::backend::{self, Backend, Batch, Bolt, Bucket, Snapshot, Stamp};
 use etch_disk::fs::Disk;
 use etch_mutant::mutant;
+use parking_lot::RwLock;
 
 use crate::alarm::Alarms;
 use crate::apply::{Applied, Applying, Effect, decode};

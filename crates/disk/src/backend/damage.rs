@@ -2,8 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The maximum number of [`Damage`] records kept for one file.
 const FINDINGS_MAX: usize = 1000;
@@ -75,7 +77,7 @@ pub(super) struct Signal {
 
 impl Signal {
     pub fn listen(&self, listener: Arc<dyn Fn() + Send + Sync>) {
-        lock(&self.listeners).push(listener);
+        self.listeners.lock().push(listener);
     }
 }
 
@@ -91,11 +93,11 @@ struct Found {
 
 impl Findings {
     pub fn list(&self) -> Vec<Damage> {
-        lock(&self.0).list.clone()
+        self.0.lock().list.clone()
     }
 
     pub fn is_empty(&self) -> bool {
-        lock(&self.0).list.is_empty()
+        self.0.lock().list.is_empty()
     }
 
     /// Makes `signal` report this file's damage from now on.
@@ -128,7 +130,7 @@ impl Findings {
             if list.len() < FINDINGS_MAX || damage.row.is_none() {
                 list.truncate(FINDINGS_MAX - 1);
                 list.push(damage);
-                listeners = lock(&signal.listeners).clone();
+                listeners = signal.listeners.lock().clone();
             }
         });
         listeners.iter().for_each(|listener| listener());
@@ -146,12 +148,8 @@ impl Findings {
     }
 
     fn change(&self, change: impl FnOnce(&mut Found)) {
-        let mut found = lock(&self.0);
+        let mut found = self.0.lock();
         change(&mut found);
         found.signal.is_damaged.store(!found.list.is_empty(), Ordering::Release);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::{Disk, File, Mapping, Open, absent_as_none};
 
@@ -28,6 +28,7 @@ pub use image::Crash;
 
 use cache::{Cache, MemMapping};
 use image::{CrashDecider, Image};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Identifies a file or directory independently of its name, like an inode number.
 type Id = u64;
@@ -159,8 +160,7 @@ impl MemDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Ignore poisoning: the state is still usable after another test thread has panicked.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 
@@ -511,7 +511,7 @@ impl File for MemFile {
 
     fn try_lock(&self) -> io::Result<bool> {
         let mut inner = self.disk.lock();
-        let mut mine = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mine = self.lock.lock();
         let Some(Node::File { locked, .. }) = inner.nodes.get_mut(&self.id) else {
             return Err(io::ErrorKind::NotFound.into());
         };
@@ -531,7 +531,7 @@ impl File for MemFile {
 
 impl Drop for MemFile {
     fn drop(&mut self) {
-        let mine = *self.lock.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let mine = *self.lock.get_mut();
         let mut inner = self.disk.lock();
         inner.handles(self.id, -1);
         if mine && let Some(Node::File { locked, .. }) = inner.nodes.get_mut(&self.id) {

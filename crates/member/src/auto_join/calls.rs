@@ -2,7 +2,7 @@
 //! the voters, so both etcd and etch check its permissions and the quorum.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use etch_api::pb::etcdserverpb as pb;
@@ -12,6 +12,7 @@ use etch_config::{Config, Url};
 use etch_os::logging::Logger;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::failure::{explain, is_of_one_member, is_wrong_password, slow_login};
@@ -129,7 +130,7 @@ impl Calls {
         has_auth: bool,
     ) -> Result<(), CallError> {
         self.credentials.check().await.map_err(|e| CallError::Denied(e.to_string()))?;
-        self.cache().refused = None;
+        self.cache.lock().refused = None;
         for voter in self.in_order(via) {
             let needs_root = has_auth && !self.is_trusted_by(peers, voter).await?;
             let asked = async {
@@ -174,7 +175,7 @@ impl Calls {
 
     /// Whether the last credential test has failed because of a wrong password.
     pub fn is_password_refused(&self) -> bool {
-        self.cache().refused.is_some()
+        self.cache.lock().refused.is_some()
     }
 
     /// Sends a membership change to each voter in turn. Stops as soon as a voter may have proposed
@@ -201,7 +202,7 @@ impl Calls {
     fn in_order<'r>(&self, via: &'r [Row]) -> Vec<&'r Row> {
         let serves = |row: &&Row| !row.is_learner && !row.client_urls.is_empty();
         let mut voters: Vec<&Row> = via.iter().filter(serves).collect();
-        let preferred = self.cache().preferred;
+        let preferred = self.cache.lock().preferred;
         voters.sort_by_key(|voter| voter.id != preferred);
         voters
     }
@@ -214,7 +215,7 @@ impl Calls {
         let client = self.client(voter).await?;
         let answer = call(&client).await;
         match &answer {
-            Ok(_) => self.cache().preferred = voter.id,
+            Ok(_) => self.cache.lock().preferred = voter.id,
             Err(error) if self.needs_new_login(error, voter) => client.close(),
             Err(_) => {}
         }
@@ -230,12 +231,12 @@ impl Calls {
 
     async fn client(&self, voter: &Row) -> Result<Arc<Client>, Error> {
         let key = (voter.id, voter.client_urls.clone());
-        let known = self.cache().clients.get(&key).and_then(Weak::upgrade);
+        let known = self.cache.lock().clients.get(&key).and_then(Weak::upgrade);
         if let Some(client) = known.filter(|client| !client.is_closed()) {
             return Ok(client);
         }
         let client = Arc::new(self.connect(voter).await?);
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         cache.clients.retain(|_, client| client.strong_count() > 0);
         cache.clients.insert(key, Arc::downgrade(&client));
         let kept = Arc::clone(&client);
@@ -249,14 +250,14 @@ impl Calls {
     async fn connect(&self, voter: &Row) -> Result<Client, Error> {
         let password = self.credentials.password().await;
         let password = password.map_err(|e| Error::Invalid(e.to_string()))?;
-        if let Some((refused, until, error)) = &self.cache().refused
+        if let Some((refused, until, error)) = &self.cache.lock().refused
             && *refused == password
             && Instant::now() < *until
         {
             return Err(error.clone());
         }
         let client = self.log_in(voter, password.as_deref()).await;
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         match &client {
             Ok(_) => cache.refused = None,
             Err(error) if is_wrong_password(error) => {
@@ -277,7 +278,7 @@ impl Calls {
 
     async fn log_in(&self, voter: &Row, password: Option<&str>) -> Result<Client, Error> {
         let began = Instant::now();
-        let slow_logins = self.cache().slow_logins;
+        let slow_logins = self.cache.lock().slow_logins;
         let mut config = etch_client::Config::new(&voter.client_urls)
             .dial_timeout(self.dial_timeout() * (1 << slow_logins))
             .require_leader(true)
@@ -291,7 +292,7 @@ impl Calls {
             config = config.user("root", password);
         }
         let client = Client::connect_internal(config, Route::Direct).await;
-        self.cache().slow_logins = match &client {
+        self.cache.lock().slow_logins = match &client {
             Err(Error::Deadline { sent: true }) => SLOW_LOGINS_MAX.min(slow_logins + 1),
             _ if began.elapsed() < self.dial_timeout() => 0,
             _ => slow_logins,
@@ -305,10 +306,6 @@ impl Calls {
 
     fn explain(&self, error: &Error, voter: &Row) -> CallError {
         explain(error, &voter.name, &self.config.auto_join)
-    }
-
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

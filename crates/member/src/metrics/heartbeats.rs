@@ -1,10 +1,10 @@
 //! Checks whether a leader sends its heartbeats in time: a slow disk or processor shows here first.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::{Message, MessageType};
+use parking_lot::Mutex;
 
 /// The time and term of the last heartbeat to each member. Heartbeats of an earlier term are not compared.
 pub struct Heartbeats {
@@ -35,8 +35,7 @@ impl Heartbeats {
         let heartbeats = messages.iter().filter(|m| m.r#type() == MessageType::MsgHeartbeat);
         let mut last = None;
         for message in heartbeats {
-            let last = last
-                .get_or_insert_with(|| self.last.lock().unwrap_or_else(PoisonError::into_inner));
+            let last = last.get_or_insert_with(|| self.last.lock());
             let to = message.to();
             let term = message.term();
             let Some((before, at)) = last.insert(to, (term, now)) else { continue };

@@ -8,7 +8,6 @@ mod peers;
 #[cfg(test)]
 mod reference;
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_api::pb::raftpb::Message;
@@ -17,6 +16,7 @@ use etch_config::{Config, ETCD_VERSION, release};
 use etch_os::log_warn;
 use etch_os::logging::Logger;
 use etch_os::metrics::{Counter, Page, label, process};
+use parking_lot::Mutex;
 
 pub use self::areas::{Archive, Disk, Elsewhere, Integrity, Lease, Mvcc, Network, Replica, Server};
 pub use self::heartbeats::Heartbeats;
@@ -93,12 +93,12 @@ impl Metrics {
 
     /// Registers a callback that runs before each scrape, to set values that other parts own.
     pub fn add_source(&self, refresh: impl Fn(&Metrics) + Send + Sync + 'static) {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(refresh));
+        self.sources.lock().push(Box::new(refresh));
     }
 
     /// Appends all metrics to `out` in the Prometheus text format 0.0.4.
     pub fn render(&self, out: &mut String) {
-        for refresh in self.sources.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for refresh in self.sources.lock().iter() {
             refresh(self);
         }
         let mut page = Page::default();

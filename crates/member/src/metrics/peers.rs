@@ -1,9 +1,8 @@
 //! Metrics of the traffic between members, under etcd's names.
 
-use std::sync::{Mutex, PoisonError};
-
 use etch_os::metrics::Page;
 use etch_raft_transport::{Histogram, PeerStats, Stats, Transfers};
+use parking_lot::Mutex;
 
 /// The latest statistics of the transport.
 #[derive(Default)]
@@ -131,12 +130,12 @@ const TIMES: &[Times] = &[
 impl Peers {
     /// Stores the statistics of the transport of the member `us`.
     pub fn set(&self, us: String, stats: Stats) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (us, stats);
+        *self.0.lock() = (us, stats);
     }
 
     /// Adds the families to a page; those that count nothing yet are left out, as in etcd.
     pub(super) fn write(&self, page: &mut Page) {
-        let held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.0.lock();
         let (us, stats) = &*held;
         for (name, kind, help, label, local, number) in NUMBERS {
             let is_shown = |p: &&PeerStats| match *name {

@@ -1,9 +1,9 @@
 //! The last errors of snapshot transfers, for the status page.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use etch_raft_transport::Event;
+use parking_lot::Mutex;
 
 /// The error of the last transfer to each member, this one included.
 #[derive(Default)]
@@ -12,24 +12,20 @@ pub struct FailedSnapshots(Mutex<BTreeMap<u64, String>>);
 impl FailedSnapshots {
     /// The receivers' ids, and the errors.
     pub fn list(&self) -> Vec<(u64, String)> {
-        self.lock().clone().into_iter().collect()
+        self.0.lock().clone().into_iter().collect()
     }
 
     pub(super) fn note(&self, us: u64, event: &Event) {
         match event {
             Event::SnapshotNotSent { member, error, .. } => {
-                self.lock().insert(*member, error.clone())
+                self.0.lock().insert(*member, error.clone())
             }
-            Event::SnapshotNotReceived { error, .. } => self.lock().insert(us, error.clone()),
+            Event::SnapshotNotReceived { error, .. } => self.0.lock().insert(us, error.clone()),
             Event::SnapshotSent { member, .. } | Event::PeerRemoved { member } => {
-                self.lock().remove(member)
+                self.0.lock().remove(member)
             }
-            Event::SnapshotReceived { .. } => self.lock().remove(&us),
+            Event::SnapshotReceived { .. } => self.0.lock().remove(&us),
             _ => None,
         };
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

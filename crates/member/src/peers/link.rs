@@ -1,6 +1,6 @@
 //! Receives the transport's events: raft's messages go to the node, other events to the log.
 
-use std::sync::{Arc, Once, PoisonError, RwLock};
+use std::sync::{Arc, Once};
 
 use etch_api::pb::raftpb::Message;
 use etch_os::logging::{self, Logger};
@@ -8,6 +8,7 @@ use etch_raft_transport::{
     Event, InstallError, Job, Level, LocalBoxFuture, Owner, SnapshotBody, Value,
 };
 use etch_state::members::Members;
+use parking_lot::RwLock;
 
 use super::receive::Receiver;
 use super::received::Received;
@@ -64,7 +65,7 @@ impl Owner for Link {
     }
 
     fn is_removed(&self, member: u64) -> bool {
-        self.members.read().unwrap_or_else(PoisonError::into_inner).is_removed(member)
+        self.members.read().is_removed(member)
     }
 
     fn expelled(&self) {

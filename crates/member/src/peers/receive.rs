@@ -3,8 +3,8 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use etch_api::pb::raftpb::Message;
 use etch_disk::fs::Disk;
 use etch_raft_node::driver::{Download, InstallStep, Installer};
 use etch_raft_transport::{InstallError, SnapshotBody};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::snapshot_threads;
@@ -59,7 +60,7 @@ impl Receiver {
         let metrics = Arc::clone(&self.metrics);
         // One job, so that it runs to its end even if the sender disconnects and this future is dropped.
         let job = move || {
-            let mut installer = installer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut installer = installer.lock();
             install(&mut installer, download, message, began, &inbox, &metrics)
         };
         self.pool.run(job).await.map_err(save)?

@@ -2,9 +2,9 @@
 //! the node itself and also sends the answers, so that one wake-up is enough instead of three.
 
 use std::mem;
-use std::sync::{Mutex, PoisonError};
 
 use etch_api::pb::raftpb::Message;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::inbox::Command;
@@ -20,7 +20,7 @@ impl Received {
     /// Adds a message.
     pub fn push(&self, message: Message) {
         let command = Command::Step(Box::new(message));
-        self.messages.lock().unwrap_or_else(PoisonError::into_inner).push(command);
+        self.messages.lock().push(command);
         self.filled.notify_one();
     }
 
@@ -30,10 +30,7 @@ impl Received {
         let mut messages = Vec::new();
         loop {
             self.filled.notified().await;
-            mem::swap(
-                &mut *self.messages.lock().unwrap_or_else(PoisonError::into_inner),
-                &mut messages,
-            );
+            mem::swap(&mut *self.messages.lock(), &mut messages);
             submit(&mut messages);
         }
     }

@@ -1,11 +1,12 @@
 //! A node's open links to its replicas and to its source.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_cluster::health::Replica;
 use etch_raft_node::replica::Message;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::inbox::{Command, Inbox};
@@ -46,14 +47,10 @@ pub struct OpenLink {
 }
 
 impl Links {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds the link to a replica, or to the source at this URL.
     pub fn open(self: &Arc<Self>, inbox: &Arc<Inbox>, source: Option<&str>) -> (OpenLink, Outbox) {
         let (queue, outbox) = mpsc::unbounded_channel();
-        let mut table = self.table();
+        let mut table = self.0.lock();
         table.last += 1;
         let number = table.last;
         table.rows.insert(number, Row { queue, source: source.map(str::to_owned), report: None });
@@ -66,7 +63,7 @@ impl Links {
 
     /// Queues the node's messages; `messages` is left empty.
     pub(crate) fn send(&self, messages: &mut Vec<(u64, Message)>) {
-        let table = self.table();
+        let table = self.0.lock();
         for (link, message) in messages.drain(..) {
             // Drop messages for a closed link, which the node may not know about yet.
             let _ = table.rows.get(&link).map(|row| row.queue.send(message));
@@ -75,18 +72,18 @@ impl Links {
 
     /// The peer URL of the source.
     pub fn source(&self) -> Option<String> {
-        self.table().rows.values().find_map(|row| row.source.clone())
+        self.0.lock().rows.values().find_map(|row| row.source.clone())
     }
 
     /// The number of replicas that are directly connected to this node.
     pub fn feeds(&self) -> usize {
-        self.table().rows.values().filter(|row| row.source.is_none()).count()
+        self.0.lock().rows.values().filter(|row| row.source.is_none()).count()
     }
 
     /// All replicas that follow this node, directly or indirectly. The time for which a report is
     /// overdue counts as lag.
     pub fn replicas(&self) -> Vec<Replica> {
-        let table = self.table();
+        let table = self.0.lock();
         let reports = table.rows.values().filter_map(|row| row.report.as_ref());
         let all = reports.flat_map(|(at, replicas)| {
             let overdue_ms = at.elapsed().saturating_sub(2 * REPORT_INTERVAL).as_millis() as u64;
@@ -108,7 +105,7 @@ impl OpenLink {
     /// Keeps the replica's newest report.
     pub fn set_report(&self, mut replicas: Vec<Replica>) {
         replicas.truncate(LISTED_MAX);
-        if let Some(row) = self.links.table().rows.get_mut(&self.number) {
+        if let Some(row) = self.links.0.lock().rows.get_mut(&self.number) {
             row.report = Some((Instant::now(), replicas));
         }
     }
@@ -116,7 +113,7 @@ impl OpenLink {
 
 impl Drop for OpenLink {
     fn drop(&mut self) {
-        self.links.table().rows.remove(&self.number);
+        self.links.0.lock().rows.remove(&self.number);
         self.inbox.push(Command::LinkClosed(self.number));
     }
 }

@@ -1,7 +1,7 @@
 //! Divides a recovered member among its threads, and stops them.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, Once, mpsc};
+use std::sync::{Arc, Once, mpsc};
 
 use etch_cluster::Integrity;
 use etch_disk::snap::{self, Snapshotter};
@@ -11,6 +11,7 @@ use etch_raft_node::driver::{Committer, Installer, LogWriter};
 use etch_raft_node::{Node, Recovered, Recovery};
 use etch_raft_transport::{Client, Transport};
 use etch_state::members::Member as MemberRow;
+use parking_lot::Mutex;
 
 use super::{ListCheck, StartError, Startup, settings};
 use crate::background::BackgroundPool;

@@ -4,7 +4,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::Level;
 use super::journal::Journal;
@@ -122,9 +123,7 @@ impl Output {
                 journal.write(level, line).or_else(|_| io::stderr().lock().write_all(line))
             }
             Output::File(file) => (&mut &*file).write_all(line),
-            Output::Rotated(file) => {
-                file.lock().unwrap_or_else(PoisonError::into_inner).write(line)
-            }
+            Output::Rotated(file) => file.lock().write(line),
         }
     }
 }

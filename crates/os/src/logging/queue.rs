@@ -4,11 +4,13 @@
 //! A full queue drops its oldest lines, because the newest lines explain an exit or a panic.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{io, mem};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::Level;
 
@@ -36,14 +38,10 @@ pub fn dropped_lines() -> u64 {
 /// Waits until all logs of the process are written, but at most 2 s for each target. Call this
 /// function before the process exits.
 pub fn flush() {
-    let queues: Vec<Arc<Queue>> = lock(&QUEUES).clone();
+    let queues: Vec<Arc<Queue>> = QUEUES.lock().clone();
     for queue in queues {
         queue.flush();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Default)]
@@ -98,12 +96,12 @@ impl Queue {
 
     /// Returns the next line, with the number of lines that were dropped before it.
     fn wait_for_line(&self) -> Option<(u64, Level, Box<[u8]>)> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_writing = false;
         while state.lines.is_empty() && !state.is_closed {
             state.is_stalled = false;
             self.emptied.notify_all();
-            state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.filled.wait(&mut state);
         }
         let (level, line) = state.pop()?;
         state.is_writing = true;
@@ -118,14 +116,11 @@ impl Queue {
 
     /// Waits for the writer, and returns whether all lines are written.
     fn flush(&self) -> bool {
-        let wait = |state| {
-            let is_pending = |state: &mut State| !state.is_written() && !state.is_stalled;
-            let waited = self.emptied.wait_timeout_while(state, FLUSH_TIMEOUT, is_pending);
-            waited.unwrap_or_else(PoisonError::into_inner).0
-        };
-        let mut state = wait(lock(&self.state));
+        let is_pending = |state: &mut State| !state.is_written() && !state.is_stalled;
+        let mut state = self.state.lock();
+        self.emptied.wait_while_for(&mut state, is_pending, FLUSH_TIMEOUT);
         state.trim(LAST_LINES_BYTES);
-        state = wait(state);
+        self.emptied.wait_while_for(&mut state, is_pending, FLUSH_TIMEOUT);
         state.is_stalled = !state.is_written();
         state.is_written()
     }
@@ -143,7 +138,7 @@ impl Writer {
     pub(super) fn start(write_line: WriteLine, gap_line: Option<GapLine>) -> Writer {
         let (state, filled, emptied) = Default::default();
         let queue = Arc::new(Queue { write_line, state, filled, emptied });
-        lock(&QUEUES).push(Arc::clone(&queue));
+        QUEUES.lock().push(Arc::clone(&queue));
         let shared = Arc::clone(&queue);
         let thread = thread::Builder::new().name("log".into()).spawn(move || shared.run(gap_line));
         Writer { queue, thread: thread.ok() }
@@ -156,7 +151,7 @@ impl Writer {
             return self.queue.write(level, line);
         }
         let line: Box<[u8]> = line.into();
-        let mut state = lock(&self.queue.state);
+        let mut state = self.queue.state.lock();
         let is_asleep = state.is_written();
         state.bytes += line.len();
         state.lines.push_back((level, line));
@@ -176,8 +171,8 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         let is_written = self.queue.flush();
-        lock(&QUEUES).retain(|queue| !Arc::ptr_eq(queue, &self.queue));
-        lock(&self.queue.state).is_closed = true;
+        QUEUES.lock().retain(|queue| !Arc::ptr_eq(queue, &self.queue));
+        self.queue.state.lock().is_closed = true;
         self.queue.filled.notify_one();
         // A blocked write cannot be interrupted. Its thread ends when the target has taken the rest.
         if let Some(thread) = self.thread.take().filter(|_| is_written) {

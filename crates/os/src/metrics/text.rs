@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use etch_gotext::Float;
+use parking_lot::Mutex;
 
 use super::value::{Counter, Gauge, Histogram};
 
@@ -144,12 +145,12 @@ impl Info {
 
     /// Sets the label's value.
     pub fn set(&self, fact: impl Into<String>) {
-        *self.fact.lock().unwrap_or_else(PoisonError::into_inner) = Some(fact.into());
+        *self.fact.lock() = Some(fact.into());
     }
 
     /// Returns the label's value, if it has been set.
     pub fn get(&self) -> Option<String> {
-        self.fact.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.fact.lock().clone()
     }
 }
 
@@ -206,12 +207,12 @@ impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
         for (labels, n) in values {
             *series.entry(labels).or_default() += n;
         }
-        *self.series.lock().unwrap_or_else(PoisonError::into_inner) = series;
+        *self.series.lock() = series;
     }
 
     /// Sets the given series to 1, and all other existing series to 0.
     pub fn set_only(&self, values: impl IntoIterator<Item = [String; N]>) {
-        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.series.lock();
         series.values_mut().for_each(|value| *value = 0);
         for labels in values {
             if series.len() < SERIES_MAX || series.contains_key(&labels) {
@@ -222,12 +223,12 @@ impl<const N: usize, const COUNTER: bool> Labelled<N, COUNTER> {
 
     /// Removes the series for whose label values and value `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&[String; N], i64) -> bool) {
-        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.series.lock();
         series.retain(|labels, value| keep(labels, *value));
     }
 
     fn update(&self, values: [&str; N], change: impl FnOnce(&mut i64)) {
-        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.series.lock();
         let key = values.map(str::to_owned);
         if series.len() < SERIES_MAX || series.contains_key(&key) {
             change(series.entry(key).or_default());
@@ -239,13 +240,13 @@ impl<const N: usize, const COUNTER: bool> Metric for Labelled<N, COUNTER> {
     const TYPE: &'static str = if COUNTER { "counter" } else { "gauge" };
 
     fn write(&self, family: &mut Family<'_>) {
-        for (values, value) in self.series.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for (values, value) in self.series.lock().iter() {
             family.sample(&labels(&self.labels, values), Float(*value as f64));
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.series.lock().is_empty()
     }
 }
 
@@ -266,7 +267,7 @@ impl<const N: usize> FrequentCounters<N> {
     /// Returns the counter of the series with these label values, which is created if necessary. If
     /// the family has too many series, the new counter is not exported.
     pub fn series(&self, values: [&str; N]) -> Arc<etch_per_thread::Counter> {
-        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.series.lock();
         let key = values.map(str::to_owned);
         if series.len() >= SERIES_MAX && !series.contains_key(&key) {
             return Arc::default();
@@ -279,13 +280,13 @@ impl<const N: usize> Metric for FrequentCounters<N> {
     const TYPE: &'static str = "counter";
 
     fn write(&self, family: &mut Family<'_>) {
-        for (values, count) in self.series.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for (values, count) in self.series.lock().iter() {
             family.sample(&labels(&self.labels, values), Float(count.get() as f64));
         }
     }
 
     fn is_empty(&self) -> bool {
-        self.series.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.series.lock().is_empty()
     }
 }
 

@@ -2,12 +2,12 @@
 //! connections, and Go's client would wait there until its leases have expired.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etch_os::log_warn;
 use etch_rpc::stop::{Stage, StopSignal};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::remotes::RemoteId;
@@ -37,7 +37,7 @@ pub(super) struct Route<'a> {
 impl Routes {
     /// Records that the connection with this signal leads to the endpoint `remote_id`.
     pub(super) fn add(&self, remote_id: RemoteId, signal: &StopSignal) -> Route<'_> {
-        let mut open = self.open();
+        let mut open = self.0.lock();
         open.last_number += 1;
         let key = (remote_id, open.last_number);
         open.signals.insert(key, signal.clone());
@@ -45,23 +45,19 @@ impl Routes {
     }
 
     fn has_clients(&self, remote_id: RemoteId) -> bool {
-        self.open().signals.range((remote_id, 0)..=(remote_id, u64::MAX)).next().is_some()
+        self.0.lock().signals.range((remote_id, 0)..=(remote_id, u64::MAX)).next().is_some()
     }
 
     fn signals(&self, remote_id: RemoteId) -> Vec<StopSignal> {
-        let open = self.open();
+        let open = self.0.lock();
         let entries = open.signals.range((remote_id, 0)..=(remote_id, u64::MAX));
         entries.map(|(_, signal)| signal.clone()).collect()
-    }
-
-    fn open(&self) -> MutexGuard<'_, Open> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Route<'_> {
     fn drop(&mut self) {
-        self.routes.open().signals.remove(&self.key);
+        self.routes.0.lock().signals.remove(&self.key);
     }
 }
 

@@ -1,7 +1,7 @@
 //! The endpoints of a gateway: which one gets the next connection, and which are skipped because
 //! they have failed.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 
 use crate::discover::Target;
 
@@ -52,7 +52,7 @@ impl Remotes {
     /// and have the lowest SRV priority value. Picks by SRV weight, or round robin if there are no
     /// weights.
     pub(super) fn pick(&self, except: &[RemoteId]) -> Option<RemoteId> {
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         let in_use = || {
             (0..self.all.len()).filter(|at| state.active[*at] && !except.contains(&RemoteId(*at)))
         };
@@ -81,22 +81,18 @@ impl Remotes {
 
     /// Marks an endpoint as failed. False if it was already.
     pub(super) fn mark_inactive(&self, remote_id: RemoteId) -> bool {
-        std::mem::replace(&mut self.lock().active[remote_id.0], false)
+        std::mem::replace(&mut self.state.lock().active[remote_id.0], false)
     }
 
     /// Marks an endpoint as active. False if it was already.
     pub(super) fn mark_active(&self, remote_id: RemoteId) -> bool {
-        !std::mem::replace(&mut self.lock().active[remote_id.0], true)
+        !std::mem::replace(&mut self.state.lock().active[remote_id.0], true)
     }
 
     /// The endpoints that are marked as failed.
     pub(super) fn inactive(&self) -> Vec<RemoteId> {
-        let state = self.lock();
+        let state = self.state.lock();
         (0..self.all.len()).filter(|at| !state.active[*at]).map(RemoteId).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

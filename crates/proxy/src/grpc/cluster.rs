@@ -2,7 +2,7 @@
 //! endpoints keeps using them. A proxy registers under a prefix with a lease that it renews.
 
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use etch_rpc::{CallInfo, Status};
 use etch_tls::Reloader;
 use etch_tls::text_file::read_password;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::task::JoinSet;
 
@@ -71,7 +72,7 @@ impl Members {
         }
         let theirs = MemberListResponse::decode(answer)
             .map_err(|error| Status::internal(error.to_string()))?;
-        let mut members = self.registered.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut members = self.registered.lock().clone();
         if members.is_empty() {
             members.push(member(self.host.clone(), self.address(call)));
         }
@@ -172,8 +173,7 @@ async fn follow(proxy: Arc<Shared>, manager: Manager, log: Logger) {
         while let Some(set) = sets.next().await {
             match set {
                 Ok(set) => {
-                    *proxy.members.registered.lock().unwrap_or_else(PoisonError::into_inner) =
-                        set.into_values().map(shown).collect()
+                    *proxy.members.registered.lock() = set.into_values().map(shown).collect()
                 }
                 Err(error) => {
                     log_warn!(log, "failed to establish endpoint watch", "error" => error.to_string());

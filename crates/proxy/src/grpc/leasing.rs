@@ -1,7 +1,7 @@
 //! `--experimental-leasing-prefix`: key requests that go through the leasing layer of the Rust client.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use etch_api::pb::etcdserverpb as pb;
 use etch_api::{Error, Method};
 use etch_client::{CallOptions, Client, Kv};
 use etch_rpc::{CallInfo, Code, Status};
+use parking_lot::Mutex;
 use prost::{Message, Name};
 
 use super::Proxy;
@@ -63,7 +64,7 @@ impl Leasing {
         proxy.shared.keys.add_range(&mut key, &mut end)?;
         let Forwarded { caller, metadata, .. } = Forwarded::of(call);
         let name = [caller.token.as_deref().unwrap_or_default(), &key, &end].map(<[u8]>::to_vec);
-        let allowed = || self.allowed.lock().unwrap_or_else(PoisonError::into_inner);
+        let allowed = || self.allowed.lock();
         let last = allowed().get(&name).copied();
         let check = proxy.upstream.check_read(metadata, (key, end), true);
         let delay = if proxy.upstream.is_connected() { PERMISSION_AGE } else { Duration::ZERO };

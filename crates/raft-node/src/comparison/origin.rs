@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use etch_disk::fs::Disk;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::directory::Mark;
@@ -39,10 +40,6 @@ pub struct Origin {
     file: Mutex<()>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Origin {
     /// Loads the `copied` marker file from `dir`, the `member` directory.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> io::Result<Arc<Self>> {
@@ -56,7 +53,7 @@ impl Origin {
 
     /// Returns the origin of the data if the data is an unverified snapshot.
     pub fn get(&self) -> Option<Copied> {
-        lock(&self.copied).clone()
+        self.copied.lock().clone()
     }
 
     /// Whether a majority had other data when the member was last compared.
@@ -67,27 +64,27 @@ impl Origin {
     /// Creates or removes the `outvoted` marker file. `is_outvoted` is called under the lock, so
     /// the newest value wins if two calls race.
     pub fn store_outvoted(&self, is_outvoted: impl FnOnce() -> bool) -> io::Result<()> {
-        let _file = lock(&self.file);
+        let _file = self.file.lock();
         Mark::Outvoted.set(self.disk.as_ref(), &self.dir, is_outvoted())
     }
 
     /// Durably marks the data as an unverified snapshot from `sender`. Must be called before the
     /// snapshot can replace the data.
     pub(crate) fn set(&self, sender: u64, index: u64) -> io::Result<()> {
-        let _file = lock(&self.file);
+        let _file = self.file.lock();
         let mut copied = self.get().unwrap_or_default();
         copied.index = copied.index.max(index);
         copied.senders.insert(sender);
         Mark::Copied.write(self.disk.as_ref(), &self.dir, &serde_json::to_string(&copied)?)?;
-        *lock(&self.copied) = Some(copied);
+        *self.copied.lock() = Some(copied);
         Ok(())
     }
 
     /// Removes the `copied` marker file, which marks the data as an unverified snapshot. Does
     /// nothing if another snapshot has arrived since the snapshot `compared`.
     pub fn clear(&self, compared: &Copied) -> io::Result<()> {
-        let _file = lock(&self.file);
-        if lock(&self.copied).take_if(|copied| copied == compared).is_none() {
+        let _file = self.file.lock();
+        if self.copied.lock().take_if(|copied| copied == compared).is_none() {
             return Ok(());
         }
         // No sync is needed: a marker that reappears after a crash only costs one more comparison.

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use etch_os::log_info;
 use etch_os::logging::Logger;
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -67,7 +68,7 @@ impl Client {
 
     /// Records the client's address, and returns whether the client must wait.
     pub(super) fn arrives_from(&self, address: Option<IpAddr>) -> bool {
-        let mut open = self.clients.open();
+        let mut open = self.clients.open.lock();
         if let Some(entry) = open.entries.get_mut(&self.number) {
             entry.address = address;
         }
@@ -79,7 +80,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.clients.open().entries.remove(&self.number);
+        self.clients.open.lock().entries.remove(&self.number);
     }
 }
 
@@ -103,7 +104,7 @@ impl Clients {
     fn insert(self: &Arc<Self>, is_connection: bool) -> Client {
         let signal = StopSignal::new(&self.limits);
         signal.set_requests(is_connection.into());
-        let mut open = self.open();
+        let mut open = self.open.lock();
         // Checked under the lock, so that a concurrent `close_ports` cannot miss the new entry.
         if *self.phase.borrow() >= Phase::Closing {
             signal.advance(Stage::Closing);
@@ -116,7 +117,7 @@ impl Clients {
 
     /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
-        self.open().entries.values().filter(|entry| entry.is_connection).count()
+        self.open.lock().entries.values().filter(|entry| entry.is_connection).count()
     }
 
     /// Returns whether a stop has begun to send clients away.
@@ -220,9 +221,9 @@ impl Clients {
     /// Like [`Clients::close`], but the remaining calls get `time`.
     pub async fn close_within(&self, time: Duration) {
         self.close_ports();
-        wait_until(time, || self.open().entries.is_empty()).await;
+        wait_until(time, || self.open.lock().entries.is_empty()).await;
         self.advance_all(Stage::Expired);
-        wait_until(FLUSH_TIME, || self.open().entries.is_empty()).await;
+        wait_until(FLUSH_TIME, || self.open.lock().entries.is_empty()).await;
         self.phase.send_replace(Phase::Ended);
     }
 
@@ -233,23 +234,23 @@ impl Clients {
     }
 
     fn advance_all(&self, stage: Stage) {
-        let signals: Vec<_> = self.open().entries.values().map(|e| e.signal.clone()).collect();
+        let signals: Vec<_> = self.open.lock().entries.values().map(|e| e.signal.clone()).collect();
         signals.iter().for_each(|signal| signal.advance(stage));
     }
 
     fn numbers(&self, keep: impl Fn(&Entry) -> bool) -> Vec<u64> {
-        self.open().entries.iter().filter(|(_, entry)| keep(entry)).map(|(n, _)| *n).collect()
+        self.open.lock().entries.iter().filter(|(_, entry)| keep(entry)).map(|(n, _)| *n).collect()
     }
 
     fn begin_turn(&self, number: u64) -> Option<StopSignal> {
-        let Open { entries, last_turns, .. } = &mut *self.open();
+        let Open { entries, last_turns, .. } = &mut *self.open.lock();
         let entry = entries.get(&number)?;
         last_turns.extend(entry.address.map(|address| (address, Instant::now())));
         Some(entry.signal.clone())
     }
 
     fn signal(&self, number: u64) -> Option<StopSignal> {
-        self.open().entries.get(&number).map(|entry| entry.signal.clone())
+        self.open.lock().entries.get(&number).map(|entry| entry.signal.clone())
     }
 
     fn phase_is(&self, holds: fn(Phase) -> bool) -> impl Future<Output = ()> + use<> {
@@ -258,10 +259,6 @@ impl Clients {
             // The wait fails only if the list is dropped, which also means that the stop is over.
             let _ = phase.wait_for(|phase| holds(*phase)).await;
         }
-    }
-
-    fn open(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,10 +6,10 @@
 //! random key that never leaves the process.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aws_lc_rs::hmac::{self, HMAC_SHA256, Key, Tag};
 use aws_lc_rs::rand::SystemRandom;
+use parking_lot::Mutex;
 
 /// The most right passwords that are remembered, and the most wrong ones. Beyond that, all of that kind are forgotten.
 const ENTRIES_MAX: usize = 20_000;
@@ -74,7 +74,7 @@ impl KnownPasswords {
     pub fn look_up(&self, login: &Credentials) -> Known {
         let Some(key) = &self.key else { return Known::Nothing };
         let as_wrong = hmac::sign(key, &login.message(&login.user));
-        let mut tags = self.tags();
+        let mut tags = self.tags.lock();
         if tags.wrong.contains(as_wrong.as_ref()) {
             return Known::Checked(false);
         }
@@ -91,7 +91,7 @@ impl KnownPasswords {
     pub fn remember(&self, login: &Credentials, is_right: bool) {
         let Some(key) = &self.key else { return };
         let tag = hmac::sign(key, &login.message(if is_right { "" } else { &login.user }));
-        let Tags { right, wrong } = &mut *self.tags();
+        let Tags { right, wrong } = &mut *self.tags.lock();
         if let Some(hashed) = login.hashed.as_ref().filter(|_| is_right) {
             if right.len() >= ENTRIES_MAX {
                 right.clear();
@@ -107,10 +107,6 @@ impl KnownPasswords {
 
     /// Returns the number of known right passwords.
     pub fn count(&self) -> usize {
-        self.tags().right.len()
-    }
-
-    fn tags(&self) -> MutexGuard<'_, Tags> {
-        self.tags.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tags.lock().right.len()
     }
 }

@@ -6,9 +6,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -73,7 +74,7 @@ impl Throttle {
         let fingerprint = self.hasher.hash_one((user, from, password)) as u16;
         let mut limit = self.limit(self.hasher.hash_one((user, from)));
         // Clients with an outdated password have their own queue, so they delay no other client.
-        let is_repeated = lock(&limit.failures).recent.contains(&(fingerprint, true));
+        let is_repeated = limit.failures.lock().recent.contains(&(fingerprint, true));
         if is_repeated {
             limit = self.limit(self.hasher.hash_one((user, from, "repeated")));
         }
@@ -86,12 +87,12 @@ impl Throttle {
 
     fn limit(&self, key: u64) -> Arc<Limit> {
         let now = Instant::now();
-        let mut limits = lock(&self.limits);
+        let mut limits = self.limits.lock();
         let is_idle = |limit: &Arc<Limit>| Arc::strong_count(limit) == 1;
         // Before the table grows, forget the clients that have no failure to remember.
         if limits.len() == limits.capacity() {
             limits.retain(|_, limit| {
-                let failures = lock(&limit.failures);
+                let failures = limit.failures.lock();
                 !is_idle(limit) || failures.clear_at > now || !failures.recent.is_empty()
             });
             // Leave room, so that a nearly full table is not searched at every login.
@@ -99,11 +100,11 @@ impl Throttle {
             limits.reserve(kept);
         }
         if limits.len() >= MAX_ENTRIES && !limits.contains_key(&key) {
-            limits.retain(|_, limit| !is_idle(limit) || lock(&limit.failures).clear_at > now);
+            limits.retain(|_, limit| !is_idle(limit) || limit.failures.lock().clear_at > now);
             let idle = limits.iter().filter(|(_, limit)| is_idle(limit));
             if limits.len() >= MAX_ENTRIES
                 && let Some((&oldest, _)) =
-                    idle.min_by_key(|(_, limit)| lock(&limit.failures).clear_at)
+                    idle.min_by_key(|(_, limit)| limit.failures.lock().clear_at)
             {
                 limits.remove(&oldest);
             }
@@ -124,7 +125,7 @@ impl Limit {
         loop {
             // Logins skip the queue while no failure counts. The queue passes only one login in each
             // round of a busy network thread.
-            if turn.is_none() && lock(&self.failures).clear_at > Instant::now() {
+            if turn.is_none() && self.failures.lock().clear_at > Instant::now() {
                 turn = Some(self.queue.lock().await);
             }
             let attempt_ended = self.attempt_ended.notified();
@@ -135,7 +136,7 @@ impl Limit {
 
     /// Counts a new attempt, or returns how long to wait before the next call.
     fn try_begin(&self) -> Result<(), Duration> {
-        let mut failures = lock(&self.failures);
+        let mut failures = self.failures.lock();
         let unexpired = failures.clear_at.saturating_duration_since(Instant::now());
         let delay = (unexpired + REFILL * (failures.attempts + 1)).saturating_sub(REFILL * BURST);
         if !delay.is_zero() {
@@ -158,7 +159,7 @@ impl Attempt {
 
     /// Counts a guess. A password counts only once, so a client's retries in an overload do not lock it out.
     fn count(&self, is_wrong: bool) {
-        let Failures { clear_at, recent, .. } = &mut *lock(&self.limit.failures);
+        let Failures { clear_at, recent, .. } = &mut *self.limit.failures.lock();
         if self.is_repeated {
             *clear_at = Instant::now().max(*clear_at) + REPEAT_REFILL;
         } else if let Some(guess) = recent.iter_mut().find(|guess| guess.0 == self.fingerprint) {
@@ -176,13 +177,9 @@ impl Drop for Attempt {
         if !self.is_settled {
             self.count(false);
         }
-        lock(&self.limit.failures).attempts -= 1;
+        self.limit.failures.lock().attempts -= 1;
         self.limit.attempt_ended.notify_waiters();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -249,7 +246,7 @@ mod tests {
         for user in 0..1000 {
             throttle.begin(&user.to_string(), None, "right").await.unwrap().settle(true);
         }
-        assert!(lock(&throttle.limits).len() < 20);
+        assert!(throttle.limits.lock().len() < 20);
         running.settle(false);
         for user in ["ann", "bob"] {
             assert!(throttle.begin(user, None, "old").await.unwrap().is_repeated);
@@ -262,6 +259,6 @@ mod tests {
         for user in 0..MAX_ENTRIES + 10 {
             throttle.begin(&user.to_string(), None, "").await.unwrap().settle(false);
         }
-        assert_eq!(lock(&throttle.limits).len(), MAX_ENTRIES);
+        assert_eq!(throttle.limits.lock().len(), MAX_ENTRIES);
     }
 }

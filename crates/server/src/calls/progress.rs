@@ -2,7 +2,6 @@
 //!
 //! The node has a thread of its own, and would otherwise keep the time while an overloaded network thread lags.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use super::NetThreadState;
@@ -39,7 +38,7 @@ impl NetThreadState {
     }
 
     fn set_read_up_to(&self, at_ms: u64) {
-        let mut threads = self.shared.read_up_to_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = self.shared.read_up_to_ms.lock();
         threads.insert(self.number, at_ms);
         self.member.lessor.set_read_up_to(threads.values().copied().fold(at_ms, u64::min));
     }

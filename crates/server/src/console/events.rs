@@ -3,13 +3,13 @@
 //! be missing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etch_api::pb::etcdserverpb::AlarmType;
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use futures_util::future::join;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::Notify;
 
@@ -59,19 +59,15 @@ impl Inner {
 }
 
 impl Events {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the recorded events, newest first.
     pub fn list(&self) -> Vec<Event> {
-        self.lock().events.iter().cloned().collect()
+        self.0.lock().events.iter().cloned().collect()
     }
 
     /// Records an event for each member that has started, restarted or replaced damaged data since the
     /// last call.
     pub fn note_members(&self, lines: &[Line]) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.starts.retain(|url, _| lines.iter().any(|line| line.peer_url == *url));
         inner.repairs.retain(|url, _| lines.iter().any(|line| line.peer_url == *url));
         for line in lines {
@@ -100,9 +96,11 @@ impl Events {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let now = View::of(shared);
-                now.changes(&before).into_iter().for_each(|text| self.lock().add(unix_ms(), text));
+                now.changes(&before)
+                    .into_iter()
+                    .for_each(|text| self.0.lock().add(unix_ms(), text));
                 if now.members != before.members {
-                    self.lock().name_members(&now);
+                    self.0.lock().name_members(&now);
                 }
                 if !now.connected.is_subset(&before.connected) {
                     connected.notify_one();

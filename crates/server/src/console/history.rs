@@ -3,13 +3,13 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use etch_member::Member;
 use etch_member::clock::unix_ms;
 use etch_member::metrics::{Metrics, Op};
 use etch_os::metrics::Histogram;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
@@ -79,7 +79,7 @@ plotted! {
 
 impl History {
     fn add(&self, sample: Sample) {
-        let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.0.lock();
         ring.samples.push_back(sample);
         if ring.samples.len() > MAX_SAMPLES {
             ring.samples.pop_front();
@@ -90,7 +90,7 @@ impl History {
     /// Returns the samples from sample `number` on. Returns all samples if `number` is beyond the next sample, which
     /// means that the member has restarted since the browser's last request.
     pub fn since(&self, number: usize) -> Columns {
-        let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.0.lock();
         let end = ring.dropped + ring.samples.len();
         let from = if number > end { ring.dropped } else { number.max(ring.dropped) };
         let mut columns = Columns { from, ..Columns::default() };

@@ -9,11 +9,12 @@ mod cgroup;
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use etch_api::{Code, Status};
+use parking_lot::Mutex;
 
 use self::cgroup::Cgroup;
 
@@ -144,13 +145,9 @@ impl Memory {
     pub fn find_cgroup(&self) {
         // If no cgroup has a limit, the previous cgroup stays, and shows that its limit was lifted.
         if let Some(found) = Cgroup::of_this_process() {
-            *self.cgroup() = Some(found);
+            *self.cgroup.lock() = Some(found);
             self.measure(0);
         }
-    }
-
-    fn cgroup(&self) -> MutexGuard<'_, Option<Cgroup>> {
-        self.cgroup.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The limit in bytes; 0 is none.
@@ -173,7 +170,7 @@ impl Memory {
         let settled = self.reserved.settled.swap(0, Ordering::Acquire);
         let own = self.own();
         if let Some(cgroup) =
-            self.cgroup().as_ref().filter(|_| number.is_multiple_of(CGROUP_POLL_STRIDE))
+            self.cgroup.lock().as_ref().filter(|_| number.is_multiple_of(CGROUP_POLL_STRIDE))
         {
             // A container's limit can change while it runs. If a value cannot be read, the previous one stays.
             if let Some(limit) = cgroup.limit() {

@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::IpAddr;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_rpc::stop::Stage;
 use etch_rpc::{Peer, Rewind};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncRead;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -44,7 +45,7 @@ struct Recent {
 
 impl Failover {
     fn recent(&self) -> MutexGuard<'_, Recent> {
-        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.0.lock();
         if recent.second.is_none_or(|began| began.elapsed().as_secs() > 0) {
             (recent.second, recent.goaways) = (Some(Instant::now()), 0);
             recent.addresses.retain(|_, at| at.elapsed() < RETURN_TIMEOUT);

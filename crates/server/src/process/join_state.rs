@@ -2,7 +2,7 @@
 //! member list, the results of its self-checks, and the queue of the operator's requests.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_cluster::health::RepairTest;
@@ -16,6 +16,7 @@ use etch_os::metrics::Counter;
 use etch_os::{log_info, log_warn};
 use etch_state::auth::ROOT;
 use etch_tls::Reloader;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::process::commands::{Reply, Request, Requests};
@@ -164,7 +165,7 @@ impl JoinState {
 
     /// Locks the mutable state. The caller must release the guard promptly.
     pub fn current(&self) -> MutexGuard<'_, JoinProgress> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 
     /// Returns the member list. If `--auto-join-file` is unreadable, invalid or hangs, returns the

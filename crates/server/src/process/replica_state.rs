@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etch_cluster::health::{FailedCopies, Replica};
@@ -13,6 +13,7 @@ use etch_member::auto_join::Credentials;
 use etch_member::peers::frames::{SEARCHER, SEARCHER_POSITION, Welcome};
 use etch_os::metrics::Counter;
 use http::HeaderMap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use crate::process::state::Process;
@@ -63,7 +64,7 @@ impl ReplicaState {
 
     /// Locks the mutable state. The caller must release the guard promptly.
     pub fn current(&self) -> MutexGuard<'_, ReplicaProgress> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 
     /// Returns the status of this replica, followed by that of its downstream replicas.
@@ -200,23 +201,19 @@ impl SearchingReplicas {
 pub struct Lag(Mutex<(Duration, Option<Instant>)>);
 
 impl Lag {
-    fn lock(&self) -> MutexGuard<'_, (Duration, Option<Instant>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts a lag measurement, unless one is already running.
     pub fn begin(&self) {
-        self.lock().1.get_or_insert_with(Instant::now);
+        self.0.lock().1.get_or_insert_with(Instant::now);
     }
 
     /// Ends the lag measurement. `took` is the duration of the linearizable read.
     pub fn end(&self, took: Duration) {
-        *self.lock() = (took, None);
+        *self.0.lock() = (took, None);
     }
 
     /// The lag now.
     pub fn get(&self) -> Duration {
-        let (last, since) = *self.lock();
+        let (last, since) = *self.0.lock();
         since.map_or(last, |since| since.elapsed().max(last))
     }
 }

@@ -1,7 +1,7 @@
 //! The state that a process has in every role. It outlives the members that the process starts.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use etch_cluster::health::Resources;
@@ -10,6 +10,7 @@ use etch_config::Config;
 use etch_member::Member;
 use etch_os::log_at;
 use etch_os::logging::{Level, Logger};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::process::tls::TlsFiles;
@@ -71,7 +72,7 @@ impl Process {
 
     /// Locks the mutable state. The caller must release the guard promptly.
     pub fn current(&self) -> MutexGuard<'_, Current> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 
     /// Returns the member, from its recovery until it is stopped.

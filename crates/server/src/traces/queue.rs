@@ -1,9 +1,10 @@
 //! The bounded queue of ended spans, between the network threads and the export thread.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use etch_member::metrics::Metrics;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::span::SpanRecord;
@@ -36,7 +37,7 @@ impl SpanQueue {
     /// Adds a span, or drops the span if the queue is full.
     pub fn push(&self, span: SpanRecord) {
         let bytes = span.bytes();
-        let mut queued = self.lock();
+        let mut queued = self.queued.lock();
         if queued.bytes + bytes > QUEUE_BYTES_MAX {
             return self.count_dropped(1);
         }
@@ -51,7 +52,7 @@ impl SpanQueue {
 
     /// Removes the oldest spans, up to [`BATCH_SPANS_MAX`].
     pub fn take_batch(&self) -> Vec<SpanRecord> {
-        let mut queued = self.lock();
+        let mut queued = self.queued.lock();
         let count = queued.spans.len().min(BATCH_SPANS_MAX);
         let batch: Vec<SpanRecord> = queued.spans.drain(..count).collect();
         queued.bytes -= batch.iter().map(SpanRecord::bytes).sum::<usize>();
@@ -61,9 +62,5 @@ impl SpanQueue {
     /// Counts spans that will not reach the collector.
     pub fn count_dropped(&self, spans: usize) {
         self.metrics.server.spans_dropped.add(spans as u64);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queued> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

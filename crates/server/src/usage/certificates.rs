@@ -5,9 +5,10 @@
 //! certificate of the same subject has made the latest connection. Times are Unix seconds.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use etch_tls::ClientCertificate;
+use parking_lot::Mutex;
 
 /// The longest time before its expiry at which a certificate is reported.
 const WARNING_MAX_S: i64 = 21 * 86_400;
@@ -49,14 +50,10 @@ struct Table {
 pub struct ClientCertificates(Mutex<Table>);
 
 impl ClientCertificates {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a new connection with `certificate`.
     pub fn connect(&self, certificate: ClientCertificate, now: i64) -> CertificateGuard {
         let ClientCertificate { subject, not_before, not_after } = certificate;
-        let table = &mut *self.table();
+        let table = &mut *self.0.lock();
         if table.entries.len() > table.kept + REMEMBERED_MAX {
             table.prune(now);
         }
@@ -71,7 +68,7 @@ impl ClientCertificates {
     /// Returns the time of expiry and the subject of the certificates in use that are in the last tenth of their
     /// lifetime, or have expired. The earliest come first, and each subject appears once.
     pub fn expiring(&self, now: i64) -> Vec<(i64, String)> {
-        let mut table = self.table();
+        let mut table = self.0.lock();
         table.prune(now);
         let due = table.entries.iter().filter(|(_, entry)| entry.due <= now);
         let mut due: Vec<_> = due.map(|((subject, expires), _)| (*expires, subject)).collect();
@@ -160,7 +157,7 @@ mod tests {
         for n in 0..5 * REMEMBERED_MAX {
             drop(all.connect(certificate(&format!("CN={n}"), 0, 100 * DAY), now));
         }
-        assert!(all.table().entries.len() <= 2 * REMEMBERED_MAX + 3);
+        assert!(all.0.lock().entries.len() <= 2 * REMEMBERED_MAX + 3);
         let reported = all.expiring(now);
         assert_eq!(reported.len(), REPORTED_MAX);
         assert_eq!((&reported[0], reported[1].0), (&(now + 1, "CN=first".to_owned()), 100 * DAY));

@@ -3,9 +3,10 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use etch_rpc::Peer;
+use parking_lot::Mutex;
 use slab::Slab;
 
 use super::ClientIdentity;
@@ -33,13 +34,9 @@ pub struct Holding {
 }
 
 impl Holders {
-    fn list(&self) -> MutexGuard<'_, Slab<Arc<Holder>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn add(&self, holder: Holder) -> Holding {
         let holder = Arc::new(holder);
-        let key = self.list().insert(Arc::clone(&holder));
+        let key = self.0.lock().insert(Arc::clone(&holder));
         Holding { holders: self.clone(), key, holder }
     }
 
@@ -56,7 +53,7 @@ impl Holders {
 
     /// Returns the number of connections to the client ports.
     pub fn connections(&self) -> usize {
-        self.list().iter().filter(|(_, holder)| holder.is_connection).count()
+        self.0.lock().iter().filter(|(_, holder)| holder.is_connection).count()
     }
 
     /// Adds a call that has `count` watchers.
@@ -74,7 +71,7 @@ impl Holders {
     /// Calls `visit` with the client of each entry, and with what the entry holds.
     pub fn for_each(&self, mut visit: impl FnMut(ClientIdentity<'_>, Load)) {
         // Copy the list, so that new connections do not wait for the sums.
-        let all: Vec<_> = self.list().iter().map(|(_, holder)| Arc::clone(holder)).collect();
+        let all: Vec<_> = self.0.lock().iter().map(|(_, holder)| Arc::clone(holder)).collect();
         for holder in all {
             let who = ClientIdentity {
                 user: holder.user.get().map(|user| &**user),
@@ -97,6 +94,6 @@ impl Holding {
 
 impl Drop for Holding {
     fn drop(&mut self) {
-        self.holders.list().try_remove(self.key);
+        self.holders.0.lock().try_remove(self.key);
     }
 }

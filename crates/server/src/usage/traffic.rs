@@ -4,12 +4,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use etch_api::KeyRange;
 use etch_api::levels::Levels;
 use etch_per_thread::PerThread;
+use parking_lot::Mutex;
 
 use super::busiest::{Busiest, MAX_NAME_BYTES};
 use super::holders::Holders;
@@ -105,10 +105,6 @@ pub struct Top {
     pub addresses: Names,
 }
 
-fn locked<T>(counted: &Mutex<T>) -> MutexGuard<'_, T> {
-    counted.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Traffic {
     /// Empty counts. `levels` defines the prefixes; a depth of 0 turns counting off.
     pub fn new(levels: Levels) -> Self {
@@ -125,10 +121,6 @@ impl Traffic {
     /// How keys are split into prefixes.
     pub fn levels(&self) -> &Levels {
         &self.levels
-    }
-
-    fn own(&self) -> MutexGuard<'_, ThreadCounts> {
-        locked(self.counted.own())
     }
 
     fn prefix<'k>(&self, keys: &'k KeyRange) -> &'k [u8] {
@@ -156,7 +148,7 @@ impl Traffic {
             return;
         }
         let load = Load::of(ended).times(times);
-        let mut own = self.own();
+        let mut own = self.counted.own().lock();
         own.add_who(ended.who, &load);
         if let Some(keys) = &ended.subject.keys {
             own.prefixes.add(self.prefix(keys), &load);
@@ -171,7 +163,7 @@ impl Traffic {
         times: u32,
         sent: impl Iterator<Item = (Option<&'k KeyRange>, usize, usize)>,
     ) {
-        let mut own = self.own();
+        let mut own = self.counted.own().lock();
         let mut all = Load::default();
         for (keys, events, bytes) in sent {
             let load = Load { events: events as u64, sent: bytes as u64, ..Load::default() };
@@ -188,12 +180,12 @@ impl Traffic {
 
     /// Collects the counts of all threads, and adds up what the clients hold.
     pub fn top(&self) -> Top {
-        let mut sums = locked(&self.sums);
+        let mut sums = self.sums.lock();
         let mut total = Load::default();
         // Load that is added from here on may be in this answer or in the next.
         let now = Instant::now();
         for counted in self.counted.all() {
-            let mut counted = locked(counted);
+            let mut counted = counted.lock();
             total += counted.total;
             let ThreadCounts { prefixes, users, addresses, .. } = &mut *counted;
             sums.iter_mut().zip([prefixes, users, addresses]).for_each(|(s, of)| s.add(of.take()));

@@ -3,10 +3,11 @@
 //! entry. They are in memory only and lost at a restart.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use etch_per_thread::PerThread;
+use parking_lot::{Mutex, RwLock};
 use subtle::ConstantTimeEq as _;
 
 /// The default TTL of a simple token, in milliseconds.
@@ -77,10 +78,6 @@ impl Default for SimpleTokens {
     }
 }
 
-fn lock(cache: &Mutex<ByIndex>) -> MutexGuard<'_, ByIndex> {
-    cache.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Parses the log index after the dot in a token.
 fn index_of(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
@@ -96,7 +93,7 @@ impl SimpleTokens {
 
     /// Returns the number of tokens.
     pub fn len(&self) -> usize {
-        self.table.read().unwrap_or_else(PoisonError::into_inner).by_index.len()
+        self.table.read().by_index.len()
     }
 
     /// Returns whether there are no tokens.
@@ -114,12 +111,12 @@ impl SimpleTokens {
         let index = index_of(token)?;
         let ttl_ms = self.ttl_ms.load(Ordering::Acquire);
         let cache = self.caches.own();
-        if let Some(known) = lock(cache).get(&index) {
+        if let Some(known) = cache.lock().get(&index) {
             return known.renew(token, now_ms, ttl_ms);
         }
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         let known = table.by_index.get(&index)?;
-        lock(cache).insert(index, Arc::clone(known));
+        cache.lock().insert(index, Arc::clone(known));
         known.renew(token, now_ms, ttl_ms)
     }
 
@@ -170,9 +167,9 @@ impl SimpleTokens {
     }
 
     fn write(&self, change: impl FnOnce(&mut Table)) {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         // Empty the caches first, so that no token is used or renewed during the change.
-        self.caches.all().for_each(|cache| lock(cache).clear());
+        self.caches.all().for_each(|cache| cache.lock().clear());
         change(&mut table);
     }
 }

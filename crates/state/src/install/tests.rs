@@ -144,7 +144,7 @@ impl Member {
             read(store, 0),
             state.auth().view(),
             *state.members(),
-            state.shared_alarms().read().unwrap(),
+            state.shared_alarms().read(),
         )
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use etch_api::{Code, Status};
 use etch_disk::backend::Damage;
+use parking_lot::RwLock;
 
 use super::Revision;
 use super::index::Version;
@@ -39,20 +39,16 @@ pub(crate) struct Unknown {
 impl Unknown {
     pub(super) fn replace(&self, rows: BTreeMap<Revision, Bytes>) {
         self.has_any.store(!rows.is_empty(), Ordering::Release);
-        *self.rows.write().unwrap_or_else(PoisonError::into_inner) = rows;
+        *self.rows.write() = rows;
     }
 
     pub fn has_any(&self) -> bool {
         self.has_any.load(Ordering::Acquire)
     }
 
-    fn rows(&self) -> RwLockReadGuard<'_, BTreeMap<Revision, Bytes>> {
-        self.rows.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Fails if the version at this revision was damaged when the index was built.
     pub fn check(&self, revision: Revision) -> io::Result<()> {
-        if self.has_any() && self.rows().contains_key(&revision) {
+        if self.has_any() && self.rows.read().contains_key(&revision) {
             return Err(corrupt(revision, "is damaged"));
         }
         Ok(())
@@ -67,7 +63,7 @@ impl Unknown {
     /// Fails if the newest version of any key is damaged, because that key might belong to any
     /// lease. `newest` looks up a key's newest version.
     pub fn check_leases(&self, newest: impl Fn(&[u8]) -> Option<Version>) -> io::Result<()> {
-        let keys: Vec<Bytes> = self.rows().values().cloned().collect();
+        let keys: Vec<Bytes> = self.rows.read().values().cloned().collect();
         keys.iter().filter_map(|key| newest(key)).try_for_each(|live| self.check(live.modified))
     }
 }

@@ -271,8 +271,7 @@ impl World {
         let Some(leader) = self.leader() else { return };
         let Some(process) = &self.members[leader].process else { return };
         let state = process.node.state();
-        let alarms =
-            state.shared_alarms().read().map(|a| a.list(AlarmType::None)).unwrap_or_default();
+        let alarms = state.shared_alarms().read().list(AlarmType::None);
         let revision = state.store().revision();
         for alarm in alarms {
             self.stats.count("alarms taken back");

@@ -425,7 +425,7 @@ pub fn seen(state: &SharedState) -> Seen {
         let ttl = lessor.granted_ttl(id).unwrap_or_default();
         (id, ttl, lessor.keys(id).unwrap_or_default())
     };
-    let alarms = state.shared_alarms().read().expect("no thread panicked");
+    let alarms = state.shared_alarms().read();
     Seen {
         revision: store.revision(),
         compacted: store.compact_revision(),

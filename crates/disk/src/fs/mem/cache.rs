@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::MemDisk;
 use crate::fs::Mapping;
@@ -22,7 +24,7 @@ struct Fetched {
 
 impl Cache {
     fn lock(&self) -> MutexGuard<'_, Option<Fetched>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

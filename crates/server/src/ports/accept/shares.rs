@@ -1,10 +1,11 @@
 //! Divides the process's file descriptors, so that connections never take those that the log,
 //! snapshots and other members need.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use etch_member::files::{descriptor_limit, forwarding_connections};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -101,13 +102,13 @@ impl Share {
         let Some(open) = &self.evictable else { return Slot::new(acquire().await) };
         let slot = loop {
             if self.is_full() {
-                evict_one(&lock(open));
+                evict_one(&open.lock());
             }
             if let Ok(permit) = timeout(EVICTION_POLL_INTERVAL, acquire()).await {
                 break Slot::new(permit);
             }
         };
-        let mut open = lock(open);
+        let mut open = open.lock();
         if open.len() >= 2 * self.size {
             open.retain(|slot| slot.strong_count() > 0);
         }
@@ -120,17 +121,13 @@ impl Share {
 fn evict_one(open: &[Weak<Slot>]) {
     let now = Instant::now();
     let idle = open.iter().filter_map(Weak::upgrade).filter_map(|slot| {
-        let from = lock(&slot.idle_from).filter(|from| *from <= now)?;
+        let from = slot.idle_from.lock().filter(|from| *from <= now)?;
         Some((from, slot))
     });
     if let Some((_, slot)) = idle.min_by_key(|(from, _)| *from) {
-        *lock(&slot.idle_from) = None;
+        *slot.idle_from.lock() = None;
         slot.evicted.notify_one();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One connection's permit from a share. It must live as long as the socket.
@@ -155,7 +152,7 @@ impl Slot {
 
     /// Protects the connection from eviction until the result is dropped.
     pub fn busy(self: &Arc<Self>) -> Busy {
-        *lock(&self.idle_from) = None;
+        *self.idle_from.lock() = None;
         Busy { slot: Arc::clone(self), grace: Duration::ZERO }
     }
 }
@@ -177,7 +174,7 @@ impl Busy {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        *lock(&self.slot.idle_from) = Some(Instant::now() + self.grace);
+        *self.slot.idle_from.lock() = Some(Instant::now() + self.grace);
     }
 }
 

@@ -6,9 +6,9 @@
 mod line;
 
 use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,6 +17,7 @@ use etch_member::thread_group::ThreadGroup;
 use etch_os::log_warn;
 use etch_os::logging::{LineFile, Logger, Timestamps};
 use etch_per_thread::PerThread;
+use parking_lot::Mutex;
 
 use super::EndedRequest;
 
@@ -90,10 +91,6 @@ pub struct AccessLog {
     ended: Mutex<Receiver<()>>,
 }
 
-fn lock(buffer: &Mutex<Buffer>) -> MutexGuard<'_, Buffer> {
-    buffer.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl AccessLog {
     /// Starts the writer to this file.
     pub fn start(
@@ -119,7 +116,7 @@ impl AccessLog {
 
     /// Logs a request that has ended, if it is sampled.
     pub fn record(&self, ended: &EndedRequest<'_>) {
-        if lock(self.shared.buffers.own()).add(ended, self.sample, &self.metrics) {
+        if self.shared.buffers.own().lock().add(ended, self.sample, &self.metrics) {
             self.writer.unpark();
         }
     }
@@ -128,8 +125,7 @@ impl AccessLog {
     pub fn close(&self) {
         self.stop_writer();
         // Nothing is ever sent: this returns when the writer ends, or at the timeout.
-        let _ =
-            self.ended.lock().unwrap_or_else(PoisonError::into_inner).recv_timeout(CLOSE_TIMEOUT);
+        let _ = self.ended.lock().recv_timeout(CLOSE_TIMEOUT);
     }
 
     fn stop_writer(&self) {
@@ -179,7 +175,7 @@ impl Writer {
 
     /// Writes the lines of one thread, which continues with an empty buffer meanwhile.
     fn write(&mut self, buffer: &Mutex<Buffer>, lines: &mut String) {
-        let mut buffer = lock(buffer);
+        let mut buffer = buffer.lock();
         let dropped = mem::take(&mut buffer.dropped);
         mem::swap(&mut buffer.lines, lines);
         drop(buffer);
@@ -271,7 +267,7 @@ mod tests {
         let fd = std::os::fd::AsRawFd::as_raw_fd(&writer);
         let (log, _) = start(format!("/proc/self/fd/{fd}").as_ref(), 1);
         // More than a pipe holds.
-        lock(log.shared.buffers.own()).lines = "x".repeat(1 << 20);
+        log.shared.buffers.own().lock().lines = "x".repeat(1 << 20);
         let began = Instant::now();
         log.close();
         assert!(began.elapsed() >= CLOSE_TIMEOUT, "nothing held the writer up");

@@ -1,11 +1,11 @@
 //! Notices changes of the limits file, and logs them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use etch_config::limits::{self, Limits, Rule};
 use etch_os::logging::Logger;
 use etch_os::{log_info, log_warn};
+use parking_lot::Mutex;
 
 /// The limits file of a member.
 pub struct LimitsFile {
@@ -32,7 +32,7 @@ impl LimitsFile {
     /// Reads the file. If it has changed and is valid, passes its rules to `apply` and returns true.
     pub fn reload(&self, apply: impl FnOnce(Vec<Rule>)) -> bool {
         let read = limits::read(&self.path).map_err(|e| e.to_string());
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if last.as_ref() == Some(&read) {
             return false;
         }

@@ -13,8 +13,8 @@ mod tests;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use etch_config::limits::Rule;
 use etch_os::logging::Logger;
 use etch_raft_node::requests::{Adds, Subject};
 use etch_state::mvcc;
+use parking_lot::RwLock;
 
 use self::bucket::{Bucket, Rate, SECOND};
 pub use self::delay::{Delay, Paid};
@@ -338,7 +339,7 @@ impl Budgets {
             Budget::new(rule, before)
         };
         let table = Arc::new(Table { budgets: rules.into_iter().map(budget).collect(), index });
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = table;
+        *self.current.write() = table;
         self.generation.fetch_add(1, Ordering::Release);
     }
 
@@ -368,7 +369,7 @@ impl Budgets {
     }
 
     fn table(&self) -> Arc<Table> {
-        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.current.read())
     }
 
     /// Looks up the budgets for a request of this client about these keys. The result is in [`CachedBudgets::found`].

@@ -4,7 +4,8 @@
 //! subtotal in each inner node, and the walk for the next page visits only the leaves at both ends of its range.
 
 use std::ops::ControlFlow;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::super::record::Overflow;
 use super::super::types::Counted;
@@ -20,12 +21,12 @@ pub(super) struct Subtotals(Mutex<Vec<(i64, u64)>>);
 
 impl Subtotals {
     fn get(&self, at: i64) -> Option<u64> {
-        let subtotals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let subtotals = self.0.lock();
         subtotals.iter().find(|(main, _)| *main == at).map(|(_, keys)| *keys)
     }
 
     fn insert(&self, at: i64, keys: u64) {
-        let mut subtotals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subtotals = self.0.lock();
         subtotals.retain(|(main, _)| *main != at);
         subtotals.truncate(REVISIONS_MAX - 1);
         subtotals.insert(0, (at, keys));
