@@ -32,7 +32,7 @@ pub fn check(name: &str, text: &str, found: &mut Vec<String>) {
         Some((name.strip_prefix(&format!("crates/{krate}/src/"))?, *layers))
     };
     let Some((path, layers)) = LAYERS.iter().find_map(within) else { return };
-    let path = path.strip_prefix("process/").unwrap_or(path);
+    let path = path.trim_prefix("process/");
     if path == "lib.rs" || path == "mod.rs" || path.ends_with("tests.rs") {
         return;
     }

@@ -221,7 +221,7 @@ pub fn run(root: &Path) -> anyhow::Result<()> {
     }
     for file in &files {
         let text = fs::read_to_string(file).map_err(|e| anyhow!("{}: {e}", file.display()))?;
-        let name = file.strip_prefix(root).unwrap_or(file).display().to_string();
+        let name = file.trim_prefix(root).display().to_string();
         check_file(&name, &text, &mut found);
         crate::layers::check(&name, &text, &mut found);
         crate::lookups::check(&name, &text, &mut found);
@@ -352,7 +352,7 @@ fn check_release(root: &Path, files: &[PathBuf], found: &mut Vec<String>) -> any
     let release = release.ok_or_else(|| anyhow!("{RELEASE}: no ETCD_VERSION"))?;
     for file in files.iter().filter(|file| **file != home && file.starts_with(root.join("crates")))
     {
-        let name = file.strip_prefix(root).unwrap_or(file).display().to_string();
+        let name = file.trim_prefix(root).display().to_string();
         if name.ends_with("tests.rs") || name.contains("/tests/") {
             continue;
         }

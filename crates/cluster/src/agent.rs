@@ -17,7 +17,6 @@
 //! the membership as any client would, with etcd's calls on the other members' client ports.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use crate::absence::{Absence, Repair};
 use crate::{CallError, Ended, Machine, MemberStatus, ReasonKind, Report, State, Survey};
@@ -109,7 +108,7 @@ pub(crate) struct Agent<'a, M> {
 }
 
 impl<M: Machine> Agent<'_, M> {
-    async fn main_loop(&mut self) -> anyhow::Result<Infallible> {
+    async fn main_loop(&mut self) -> anyhow::Result<!> {
         let is_empty = self.machine.is_empty();
         let mut start =
             if is_empty { self.join(Absence::Empty).await? } else { self.admit().await };

@@ -53,7 +53,7 @@ pub(super) fn command_line(config: &mut Config, args: &[String]) -> Result<(), C
         let Some(body) = arg.strip_prefix('-').filter(|body| !body.is_empty()) else {
             return Err(stray(rest.len()));
         };
-        let body = body.strip_prefix('-').unwrap_or(body);
+        let body = body.trim_prefix('-');
         if body.is_empty() || body.starts_with(['-', '=']) {
             return Err(CommandLineError::Flag(format!("bad flag syntax: {arg}")));
         }

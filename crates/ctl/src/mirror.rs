@@ -168,7 +168,7 @@ impl Renaming {
     }
 
     fn of(&self, key: &[u8]) -> Bytes {
-        let rest = key.strip_prefix(&self.from[..]).unwrap_or(key);
+        let rest = key.trim_prefix(&self.from[..]);
         [&self.to[..], rest].concat().into()
     }
 }

@@ -59,7 +59,7 @@ pub fn parse_duration_with_days(text: &str) -> Result<i64, DurationError> {
 
 fn parse(text: &str, has_days: bool) -> Result<i64, DurationError> {
     let invalid = || DurationError::Invalid(text.to_owned());
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let mut rest = text.trim_prefix(['-', '+']);
     match rest {
         "0" => return Ok(0),
         "" => return Err(invalid()),

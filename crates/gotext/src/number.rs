@@ -52,7 +52,7 @@ pub fn parse_bool(text: &str) -> Result<bool, ParseError> {
 /// Parses an integer as Go's `strconv.ParseInt` does. See [`parse_uint`] for `base`.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, ParseError> {
     let sign = if text.starts_with('-') { -1 } else { 1 };
-    magnitude(text.strip_prefix(['-', '+']).unwrap_or(text), base)
+    magnitude(text.trim_prefix(['-', '+']), base)
         .and_then(|n| i64::try_from(sign * i128::from(n)).map_err(|_| RANGE))
         .map_err(|why| ParseError::new("ParseInt", text, why))
 }

@@ -74,7 +74,7 @@ fn decode_common_name<'a>(subject: &X509Name<'a>) -> Result<Cow<'a, str>, X509Er
 /// Decodes a BMPString as Go does: a terminating zero is removed, and surrogates and noncharacters
 /// are invalid.
 fn decode_ucs2(bytes: &[u8]) -> Option<String> {
-    let units = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).chunks(2);
+    let units = bytes.trim_suffix(&[0, 0]).chunks(2);
     let decode = |unit: &[u8]| match u16::from_be_bytes(unit.try_into().ok()?) {
         0xfdd0..=0xfdef | 0xfffe | 0xffff => None,
         point => char::from_u32(point.into()),

@@ -12,7 +12,7 @@ pub(crate) fn stands_for(host: &str, dns_names: &[String], addresses: &[IpAddr])
         return addresses.iter().any(|own| own.to_canonical() == address.to_canonical());
     }
     let host = host.to_ascii_lowercase();
-    let host = host.strip_suffix('.').unwrap_or(&host);
+    let host = host.trim_suffix('.');
     if host.is_empty() {
         return false;
     }
@@ -20,7 +20,7 @@ pub(crate) fn stands_for(host: &str, dns_names: &[String], addresses: &[IpAddr])
 }
 
 fn matches(pattern: &str, host: &str) -> bool {
-    let pattern = pattern.strip_suffix('.').unwrap_or(pattern);
+    let pattern = pattern.trim_suffix('.');
     match pattern.strip_prefix("*.") {
         Some(rest) => {
             host.split_once('.').is_some_and(|(first, tail)| !first.is_empty() && tail == rest)

@@ -35,5 +35,5 @@ fn run(matches: &Matches) -> Result<(), Failure> {
 
 /// Strips the `etcdserver: ` prefix, which only errors sent to clients have.
 fn plain(message: &str) -> String {
-    message.strip_prefix("etcdserver: ").unwrap_or(message).to_owned()
+    message.trim_prefix("etcdserver: ").to_owned()
 }

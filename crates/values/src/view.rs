@@ -86,7 +86,7 @@ impl Shown {
         match self {
             Self::Object(node) => node.to_yaml(),
             Self::Remark(text) => format!("{text}\n"),
-            Self::Bytes => lines(value.strip_suffix(b"\n").unwrap_or(value)) + "\n",
+            Self::Bytes => lines(value.trim_suffix(b"\n")) + "\n",
         }
     }
 }

@@ -57,7 +57,7 @@ fn parse(file: &[u8]) -> Option<Elf> {
         let content = file.get(number(header, 8, 8)?..)?.get(..number(header, 32, 8)?)?;
         match number(header, 0, 4)? {
             INTERPRETER => {
-                let path = content.strip_suffix(b"\0").unwrap_or(content);
+                let path = content.trim_suffix(b"\0");
                 elf.loader = Some(String::from_utf8_lossy(path).into_owned());
             }
             NOTES => elf.build_id = elf.build_id.or_else(|| build_id(content)),

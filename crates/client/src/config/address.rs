@@ -16,6 +16,6 @@ pub(crate) fn parse(text: &str, has_tls: bool) -> Result<Address> {
 /// which may be empty. Returns `None` for other endpoints.
 pub(crate) fn srv_domain(text: &str) -> Option<(&str, &str)> {
     let rest = text.strip_prefix("srv:")?;
-    let rest = rest.strip_prefix("//").unwrap_or(rest);
+    let rest = rest.trim_prefix("//");
     Some(rest.split_once('/').unwrap_or((rest, "")))
 }

@@ -88,7 +88,7 @@ fn host(text: &str) -> Result<String> {
     let is_label = |label: &str| {
         !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
     };
-    match name.strip_prefix("*.").unwrap_or(&name).split('.').all(is_label) {
+    match name.trim_prefix("*.").split('.').all(is_label) {
         true => Ok(name),
         false => Err(anyhow!("{text:?} is neither a DNS name nor an IP address")),
     }

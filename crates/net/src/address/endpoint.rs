@@ -81,7 +81,7 @@ impl Address {
             "unixs" => true,
             _ => return None,
         };
-        let path = rest.strip_prefix("//").unwrap_or(rest);
+        let path = rest.trim_prefix("//");
         // The TLS server name is the socket's file name, without the `:port` suffix that some tools
         // require.
         let host = path.rsplit('/').next()?.split(':').next()?.to_owned();

@@ -44,7 +44,7 @@ impl Journal {
             Level::Error => 3,
             Level::Panic | Level::Fatal => 2,
         };
-        let text = line.strip_suffix(b"\n").unwrap_or(line);
+        let text = line.trim_suffix(b"\n");
         let program = &self.program;
         let head = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER={program}\nMESSAGE\n");
         // The length-prefixed form of a journal field allows line breaks in the message.

@@ -57,7 +57,7 @@ impl Outputs {
                 "default" | "stderr" => Output::Stderr,
                 "stdout" => Output::Stdout,
                 "systemd/journal" => Journal::open().map_or(Output::Stderr, Output::Journal),
-                path => Output::file(path.strip_prefix("file://").unwrap_or(path), rotation)
+                path => Output::file(path.trim_prefix("file://"), rotation)
                     .map_err(|error| io::Error::new(error.kind(), open_error(path, &error)))?,
             });
         }
@@ -84,7 +84,7 @@ impl Writers {
     pub(super) fn write(&self, level: Level, line: &[u8]) {
         self.targets.iter().for_each(|target| target.push(level, line));
         if let Some(callback) = &self.callback {
-            let line = String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(line));
+            let line = String::from_utf8_lossy(line.trim_suffix(b"\n"));
             // Catch a panic in the callback. It would unwind into the code that logs, which may
             // be about to report a failure.
             let _ = catch_unwind(AssertUnwindSafe(|| callback(level, &line)));

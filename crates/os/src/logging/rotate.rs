@@ -165,7 +165,7 @@ impl RotatedFile {
             let path = entry.path();
             let name = path.file_name()?.to_str()?.strip_prefix(&stem)?.strip_prefix('-')?;
             // With the `compress` option, rotated files end in `.gz`.
-            let names = [name, name.strip_suffix(".gz").unwrap_or(name)];
+            let names = [name, name.trim_suffix(".gz")];
             let mut stamps = names.iter().filter_map(|name| name.strip_suffix(&extension));
             let stamp = stamps.find(|text| is_stamp(text))?.to_owned();
             Some((stamp, path))

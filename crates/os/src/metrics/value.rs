@@ -1,5 +1,6 @@
 //! Counters, gauges and histograms as relaxed atomics.
 
+use std::mem::DropGuard;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
@@ -49,7 +50,7 @@ impl Gauge {
     /// Adds 1 until the returned guard is dropped.
     pub fn hold(&self) -> impl Drop + '_ {
         self.add(1);
-        GaugeGuard(self)
+        DropGuard::new(self, |gauge| gauge.add(-1))
     }
 
     /// Sets the value.
@@ -65,15 +66,6 @@ impl Gauge {
     /// The value.
     pub fn get(&self) -> i64 {
         self.0.load(Relaxed)
-    }
-}
-
-/// Decrements a gauge when it is dropped.
-struct GaugeGuard<'a>(&'a Gauge);
-
-impl Drop for GaugeGuard<'_> {
-    fn drop(&mut self) {
-        self.0.add(-1);
     }
 }
 

@@ -1,7 +1,6 @@
 //! A test member: a transport, its peer port, and an owner that records all callbacks.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -276,7 +275,7 @@ pub async fn serve(socket: impl Stream, transport: Arc<Transport>) {
     let service = service_fn(|request: Request<Incoming>| async {
         let (head, body) = request.into_parts();
         let body = Box::pin(body.map_err(BoxError::from)) as PlainBody;
-        Ok::<_, Infallible>(match transport.serve(head, body).await {
+        Ok::<_, !>(match transport.serve(head, body).await {
             Ok(answer) => answer,
             Err((_, body)) => {
                 let mut answer = Response::new(body);

@@ -32,7 +32,7 @@ impl Metadata {
         let value = |name: &str| headers.get(name).map(HeaderValue::as_bytes);
         let token = value("token").or_else(|| value("authorization")).map(|given| {
             let token = std::str::from_utf8(given).unwrap_or_default();
-            token.strip_prefix("Bearer ").unwrap_or(token).into()
+            token.trim_prefix("Bearer ").into()
         });
         Self {
             version: value("client-api-version").unwrap_or(b"unknown").into(),

@@ -1,5 +1,6 @@
 //! Finds the archive's latest restorable point in time, for `cluster recover` and `cluster init`.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::thread::Builder;
 use std::time::Duration;
@@ -17,15 +18,6 @@ use crate::process::join_state::JoinState;
 /// The timeout for reading the archive, so that an unavailable object store does not hold up a
 /// recovery.
 const TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Ends the requests to the archive when the future that waits for them is dropped.
-pub struct CancelOnDrop(pub Cancel);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
-}
 
 /// Converts a timestamped position in the archive to the form that is shown to the operator.
 pub fn archived_moment(
@@ -50,7 +42,7 @@ pub async fn look_up<T: Send + 'static>(
 ) -> anyhow::Result<T> {
     let flags = config.archive.store.clone();
     let cancel = Cancel::default();
-    let _guard = CancelOnDrop(cancel.clone());
+    let _guard = DropGuard::new(cancel.clone(), |cancel| cancel.cancel());
     let read = async {
         // Allow only one archive read at a time, since this endpoint needs no login.
         let reader = Arc::clone(reader).lock_owned().await;

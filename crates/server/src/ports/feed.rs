@@ -3,7 +3,6 @@
 //!
 //! A link is one POST request on the peer port, whose request and response bodies both stay open.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
@@ -299,7 +298,7 @@ async fn receive(
     trust: &ReplicaAuthorization,
     link: &OpenLink,
     from: &mut Receiver,
-) -> Result<Infallible, End> {
+) -> Result<!, End> {
     loop {
         match frames::receive(from).await? {
             // Drop the proposal if the link is no longer trusted. The next heartbeat closes the
@@ -337,7 +336,7 @@ async fn send(
     trust: &ReplicaAuthorization,
     mut outbox: Outbox,
     to: &Sender,
-) -> Result<Infallible, End> {
+) -> Result<!, End> {
     let member = &net.member;
     let mut batch = Vec::new();
     let (quota_bytes, needs_certificates) = inherited(net);

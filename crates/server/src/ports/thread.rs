@@ -1,6 +1,7 @@
 //! A network thread: a current-thread runtime, the mailbox, and the connections that it is given.
 
 use std::io;
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -117,7 +118,10 @@ impl NetThread {
         loop {
             tokio::select! {
                 Some(accepted) = self.accepted.recv() => {
-                    let open = ConnectionGuard(Arc::clone(&self.connections));
+                    // The acceptor has counted the connection. It counts until its task ends or is aborted.
+                    let open = DropGuard::new(Arc::clone(&self.connections), |count| {
+                        count.fetch_sub(1, Ordering::Relaxed);
+                    });
                     let thread = Rc::clone(&thread);
                     connections.spawn_local(async move {
                         let _open = open;
@@ -141,16 +145,6 @@ pub fn runtime() -> io::Result<LocalRuntime> {
         .build_local(LocalOptions::default())?;
     runtime.spawn_local(allocator::keep_releasing(tokio::time::sleep));
     Ok(runtime)
-}
-
-/// Decrements the thread's count of connections, which the acceptor has incremented, when a
-/// connection's task ends or is aborted.
-struct ConnectionGuard(Arc<AtomicUsize>);
-
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 /// Warns when 80% of the file descriptors are in use. Checks as often as etcd.

@@ -1,7 +1,6 @@
 //! `v3electionpb.Election`: the candidate with the oldest key leads, and the key's value is its
 //! proclamation.
 
-use std::convert::Infallible;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -102,7 +101,7 @@ async fn follow(
     request: &pb::LeaderRequest,
     len: usize,
     sender: &StreamSender,
-) -> Result<Infallible, Failure> {
+) -> Result<!, Failure> {
     let prefix = lock_queue::prefix(&request.name);
     call.set_keys(&prefix, &prefix_end(&prefix));
     let claim = call.claim();

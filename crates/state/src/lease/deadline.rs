@@ -1,7 +1,6 @@
 //! The deadline of a lease, as one atomic number that is valid for one period of leadership (an
 //! *epoch*). So a change of leadership voids all deadlines without visiting a lease.
 
-use std::convert::Infallible;
 use std::sync::atomic::Ordering::SeqCst;
 
 use crate::sync::{AtomicU16, AtomicU64};
@@ -66,13 +65,13 @@ impl Deadline {
     /// Starts the countdown: the lease ends at `at_ms`, or later if it was renewed meanwhile.
     /// Returns the deadline.
     pub fn arm(&self, epoch: &Epoch, at_ms: u64) -> u64 {
-        let Ok(armed) = self.update(epoch, |old| Ok::<_, Infallible>(later(old, at_ms)));
+        let Ok(armed) = self.update(epoch, |old| Ok::<_, !>(later(old, at_ms)));
         armed
     }
 
     /// Marks the lease as expired, so that no later renewal succeeds.
     pub fn expire(&self, epoch: &Epoch) {
-        let Ok(_) = self.update(epoch, |_| Ok::<_, Infallible>(EXPIRED));
+        let Ok(_) = self.update(epoch, |_| Ok::<_, !>(EXPIRED));
     }
 }
 

@@ -6,7 +6,6 @@ mod half_close;
 mod tests;
 mod timeouts;
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -126,7 +125,7 @@ where
     let answer = &answer;
     let service = service_fn(|request: Request<Incoming>| async move {
         let (head, body) = request.into_parts();
-        Ok::<_, Infallible>(answer(head, Box::pin(body.map_err(Into::into))).await)
+        Ok::<_, !>(answer(head, Box::pin(body.map_err(Into::into))).await)
     });
     let (io, passthrough) = HalfClosing::new(io, limits.half_closed_time, stop);
     let (io, timer) = timed(io);

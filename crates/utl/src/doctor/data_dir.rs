@@ -128,8 +128,7 @@ fn without_setting(settings: &Settings, dir: &Path, target: Target) -> Option<(S
 fn is_same(path: &str, dir: &Path) -> bool {
     let path = Path::new(path);
     // Lossy: a path that cannot be resolved is reported as another directory.
-    dir.ends_with(path.strip_prefix(".").unwrap_or(path))
-        || fs::canonicalize(path).is_ok_and(|real| real == dir)
+    dir.ends_with(path.trim_prefix(".")) || fs::canonicalize(path).is_ok_and(|real| real == dir)
 }
 
 #[cfg(test)]

@@ -111,7 +111,7 @@ impl Unit {
     pub fn look(&self, targets: &[Target], out: &mut Vec<Finding>) {
         let named = self.environment_files.iter().map(|Directive { place, value }| {
             // A leading dash makes the file optional.
-            let path = value.strip_prefix('-').unwrap_or(value);
+            let path = value.trim_prefix('-');
             format!("{place}: EnvironmentFile names the file {path}, which was not checked")
         });
         let drop_ins = self.drop_ins_with_settings.iter();

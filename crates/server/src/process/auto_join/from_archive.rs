@@ -1,6 +1,7 @@
 //! Archive access for `cluster init`: restores a snapshot of a point in time, or checks that the
 //! archive is empty before an empty cluster is created.
 
+use std::mem::DropGuard;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use etch_os::{log_info, log_warn};
 use etch_state::copies::{CopyPosition, History};
 
 use super::directory::snapshot_position;
-use crate::ports::archive_end::{self, CancelOnDrop, archived_moment, look_up};
+use crate::ports::archive_end::{self, archived_moment, look_up};
 use crate::process::commands::{InitialData, Upload};
 use crate::process::host::blocking;
 use crate::process::join_state::JoinState;
@@ -32,7 +33,7 @@ pub(super) async fn prepare(
     join.current().restored = None;
     let join = Arc::clone(join);
     let cancel = Cancel::default();
-    let _guard = CancelOnDrop(cancel.clone());
+    let _guard = DropGuard::new(cancel.clone(), |cancel| cancel.cancel());
     blocking(move || {
         match &data {
             InitialData::Archive(moment, timeline, file) => {
@@ -62,7 +63,7 @@ pub(super) async fn prepare(
 pub(super) async fn latest(join: &Arc<JoinState>) -> Result<Option<InitialData>, CommandError> {
     let reader = Arc::clone(join);
     let cancel = Cancel::default();
-    let _guard = CancelOnDrop(cancel.clone());
+    let _guard = DropGuard::new(cancel.clone(), |cancel| cancel.cancel());
     if !join.process.config.archive.has_url()
         || !blocking(move || has_timeline(&reader, &cancel)).await?
     {

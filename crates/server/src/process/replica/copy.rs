@@ -1,6 +1,5 @@
 //! Gets a copy of a source's database, and starts a node on it.
 
-use std::convert::Infallible;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 
@@ -53,7 +52,7 @@ impl Replica {
         };
         tokio::select! {
             member = copying => member,
-            never = self.keep_reporting(to, &welcome.name) => match never {},
+            never = self.keep_reporting(to, &welcome.name) => never,
         }
     }
 
@@ -145,7 +144,7 @@ impl Replica {
 
     /// Periodically sends the replica's status to the source, which also keeps the link alive while
     /// the database loads. Send errors are ignored, since the receiving side detects a closed link.
-    pub(super) async fn keep_reporting(&self, to: &Sender, source: &str) -> Infallible {
+    pub(super) async fn keep_reporting(&self, to: &Sender, source: &str) -> ! {
         self.state.current().source = source.to_owned();
         loop {
             let kept_files = self.on_disk(|directory, _| directory.kept_files()).await;

@@ -1,6 +1,5 @@
 //! Connects a replica's node to one source after another, for as long as its data is of use.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use etch_cluster::State;
@@ -44,7 +43,7 @@ impl Replica {
         tokio::select! {
             discard = self.follow_sources(member, first) => discard,
             why = self.failure(member) => Discard::Unusable(why),
-            never = self.measure_lag(member) => match never {},
+            never = self.measure_lag(member) => never,
         }
     }
 
@@ -62,7 +61,7 @@ impl Replica {
 
     /// Measures the replica's lag as the duration of periodic linearizable reads. These reads also
     /// reveal a source that has stopped applying entries.
-    async fn measure_lag(&self, member: &Member) -> Infallible {
+    async fn measure_lag(&self, member: &Member) -> ! {
         let state = &self.state;
         loop {
             let began = Instant::now();
@@ -146,13 +145,13 @@ impl Replica {
         let why = tokio::select! {
             why = pass_on(outbox, &queue) => return why,
             Err(why) = self.receive(member, source, &link, &mut from) => why,
-            never = &mut sending => match never {},
-            never = self.keep_reporting(&to, &welcome.name) => match never {},
+            never = &mut sending => never,
+            never = self.keep_reporting(&to, &welcome.name) => never,
         };
         drop(link);
         let _ = queue.send(Message::End(why.clone()));
         tokio::select! {
-            never = sending => match never {},
+            never = sending => never,
             _ = timeout(CLOSE_TIMEOUT, async { while frames::receive(&mut from).await.is_ok() {} }) => why,
         }
     }
@@ -163,7 +162,7 @@ impl Replica {
         source: usize,
         link: &OpenLink,
         from: &mut Receiver,
-    ) -> Result<Infallible, End> {
+    ) -> Result<!, End> {
         let mut comparisons = 0;
         let mut path = Vec::new();
         loop {
@@ -202,7 +201,7 @@ async fn pass_on(mut outbox: Outbox, queue: &mpsc::UnboundedSender<Message>) -> 
 
 /// Sends queued messages to the source. Errors are ignored: the receiving side detects a closed
 /// link, and may also learn the reason.
-async fn send(mut queued: Outbox, to: &Sender) -> Infallible {
+async fn send(mut queued: Outbox, to: &Sender) -> ! {
     let mut batch = Vec::new();
     loop {
         queued.recv_many(&mut batch, frames::BATCH_MAX).await;

@@ -1,7 +1,7 @@
 //! A line of the access log: one JSON object. It never contains the values of keys, tokens or
 //! passwords.
 
-use std::fmt::Write as _;
+use std::fmt::{NumBuffer, Write as _};
 use std::net::{IpAddr, SocketAddr};
 
 use base64::Engine as _;
@@ -144,7 +144,7 @@ fn push_key(out: &mut String, [plain, encoded, length]: [&str; 3], key: &[u8]) {
     if shown.len() < key.len() {
         out.push(',');
         out.push_str(length);
-        out.push_str(itoa::Buffer::new().format(key.len()));
+        out.push_str(key.len().format_into(&mut NumBuffer::new()));
     }
 }
 
@@ -156,7 +156,7 @@ fn push_name(out: &mut String, name: &str) {
 
 fn push_number(out: &mut String, name: &str, number: u64) {
     push_name(out, name);
-    out.push_str(itoa::Buffer::new().format(number));
+    out.push_str(number.format_into(&mut NumBuffer::new()));
 }
 
 /// Writes an address in the format of `Display`. Every line has one, so IPv4 has a fast path.
@@ -167,11 +167,11 @@ fn push_address(out: &mut String, address: SocketAddr) {
             let mut between = "";
             for octet in ip.octets() {
                 out.push_str(between);
-                out.push_str(itoa::Buffer::new().format(octet));
+                out.push_str(octet.format_into(&mut NumBuffer::new()));
                 between = ".";
             }
             out.push(':');
-            out.push_str(itoa::Buffer::new().format(address.port()));
+            out.push_str(address.port().format_into(&mut NumBuffer::new()));
         }
         IpAddr::V6(_) => {
             let _ = write!(out, "{address}");
