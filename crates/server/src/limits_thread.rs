@@ -1,4 +1,5 @@
-//! The thread `limits`: it measures the memory in use, and reloads the limits file when it changes.
+//! The thread `limits`, which measures the memory in use. It owns the thread that reloads the limits
+//! file, so that a volume that hangs does not stop the measurement.
 
 use std::fs;
 use std::sync::Arc;
@@ -6,18 +7,21 @@ use std::time::{Duration, Instant, SystemTime};
 
 use etch_config::Config;
 use etch_os::log_warn;
+use etch_tls::Reloader;
 
 use crate::memory::POLL_INTERVAL;
 use crate::shared::Shared;
 
 /// How often the limits file is polled.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the memory is measured while it has no limit.
+const UNLIMITED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the thread looks for a cgroup that has got a memory limit.
 const CGROUP_SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// While less than half of the memory limit is in use, the poll interval for memory is longer by this factor.
 const LOW_USAGE_POLL_FACTOR: u32 = 5;
 
-/// Starts the thread. It ends with the member.
+/// Starts the threads. They end with the member.
 pub fn start(shared: &Arc<Shared>, config: &Config) -> anyhow::Result<()> {
     if shared.memory.limit() > 0 && !shared.memory.is_measured() {
         log_warn!(
@@ -27,36 +31,47 @@ pub fn start(shared: &Arc<Shared>, config: &Config) -> anyhow::Result<()> {
             "memory-limit" => shared.memory.limit(),
         );
     }
+    let has_file = shared.usage.budgets.have_a_file();
+    let reloader = has_file.then(|| poll_file(shared, &config.limits_file)).transpose()?;
     let own = Arc::clone(shared);
-    let (path, follows_cgroup) = (config.limits_file.clone(), config.memory_limit == 0);
-    shared.member.lifecycle.spawn("limits", move || run(&own, &path, follows_cgroup)).map(drop)
+    let follows_cgroup = config.memory_limit == 0;
+    let body = move || {
+        measure_memory(&own, follows_cgroup);
+        drop(reloader);
+    };
+    shared.member.lifecycle.spawn("limits", body).map(drop)
 }
 
-fn run(shared: &Shared, limits_file: &str, follows_cgroup: bool) {
-    let (mut file, mut searched) = (Instant::now(), Instant::now());
-    let memory = &shared.memory;
+/// Reloads the limits file when it changes, until the result is dropped.
+fn poll_file(shared: &Arc<Shared>, path: &str) -> anyhow::Result<Reloader<()>> {
+    let shared = Arc::clone(shared);
+    let path = path.to_owned();
     let mut was_auth_off = false;
+    Reloader::start((), Some(FILE_POLL_INTERVAL), move || {
+        let has_changed =
+            !is_just_emptied(&path, SystemTime::now()) && shared.usage.budgets.reload();
+        // Until the member has caught up, it may not know that authentication is on.
+        let is_published = shared.member.lifecycle.progress().is_published;
+        let is_auth_off = is_published && !shared.member.auth.is_enabled();
+        let has_warned = was_auth_off && !has_changed;
+        if is_auth_off && !has_warned {
+            warn_of_user_limits(&shared);
+        }
+        was_auth_off = is_auth_off;
+    })
+}
+
+fn measure_memory(shared: &Shared, follows_cgroup: bool) {
+    let mut searched = Instant::now();
+    let memory = &shared.memory;
     for number in 0.. {
         if follows_cgroup && searched.elapsed() >= CGROUP_SEARCH_INTERVAL {
             searched = Instant::now();
             memory.find_cgroup();
         }
         memory.measure(number);
-        if shared.usage.budgets.have_a_file() && file.elapsed() >= FILE_POLL_INTERVAL {
-            file = Instant::now();
-            let has_changed =
-                !is_just_emptied(limits_file, SystemTime::now()) && shared.usage.budgets.reload();
-            // Until the member has caught up, it may not know that authentication is on.
-            let is_published = shared.member.lifecycle.progress().is_published;
-            let is_auth_off = is_published && !shared.member.auth.is_enabled();
-            let has_warned = was_auth_off && !has_changed;
-            if is_auth_off && !has_warned {
-                warn_of_user_limits(shared);
-            }
-            was_auth_off = is_auth_off;
-        }
         let pause = match memory.limit() {
-            0 => FILE_POLL_INTERVAL,
+            0 => UNLIMITED_POLL_INTERVAL,
             limit if memory.used() < limit / 2 => POLL_INTERVAL * LOW_USAGE_POLL_FACTOR,
             _ => POLL_INTERVAL,
         };
