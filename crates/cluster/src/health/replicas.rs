@@ -8,7 +8,7 @@ use super::{Judgment, Level, Replica, View};
 use crate::Survey;
 
 /// The lag above which reads on a replica time out.
-const LAG_MAX_MS: u64 = 5000;
+pub(super) const LAG_MAX_MS: u64 = 5000;
 
 impl Survey {
     /// Returns the read replicas, sorted by name and without duplicates. A replica that has changed

@@ -10,6 +10,12 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// The number of unapplied entries above which an etcd member refuses writes.
 const MAX_LAG: u64 = 5000;
+/// The shares of the quota above which the space in use is a warning, and a problem.
+pub(super) const QUOTA_WARNING_PERCENT: u64 = 80;
+pub(super) const QUOTA_PROBLEM_PERCENT: u64 = 95;
+/// The days before the expiry of a certificate from which it is a warning, and an emergency.
+pub(super) const EXPIRY_WARNING_DAYS: u64 = 21;
+pub(super) const EXPIRY_EMERGENCY_DAYS: u64 = 2;
 
 pub(super) fn judge(view: &View<'_>, out: &mut Judgment) {
     for (url, member) in view.members() {
@@ -50,7 +56,9 @@ fn quota(view: &View<'_>, out: &mut Judgment) {
     if view.alarms().iter().any(|(_, alarm)| alarm == "NOSPACE") {
         return;
     }
-    for (percent, level) in [(95, Level::Problem), (80, Level::Warning)] {
+    for (percent, level) in
+        [(QUOTA_PROBLEM_PERCENT, Level::Problem), (QUOTA_WARNING_PERCENT, Level::Warning)]
+    {
         let is_over = |url: &&str| {
             let vitals = view.vitals(url);
             vitals.is_some_and(|v| v.quota.is_some_and(|all| v.in_use > all / 100 * percent))
@@ -105,7 +113,7 @@ fn when(left_ms: u64) -> String {
 /// valid for only a day, so an upcoming expiry is only a warning.
 fn expiry(names: &[String], certificate: &Certificate, now_ms: u64, out: &mut Judgment) {
     let left = certificate.expires.saturating_sub(now_ms);
-    if left > 21 * DAY_MS {
+    if left > EXPIRY_WARNING_DAYS * DAY_MS {
         return;
     }
     let level = if left == 0 { Level::Problem } else { Level::Warning };
@@ -116,7 +124,7 @@ fn expiry(names: &[String], certificate: &Certificate, now_ms: u64, out: &mut Ju
         _ => out.add(level, format!("The certificate {subject} of {} {when}.", enumerate(names))),
     };
     finding
-        .emergency_if(left < 2 * DAY_MS)
+        .emergency_if(left < EXPIRY_EMERGENCY_DAYS * DAY_MS)
         .advise(
             "Renew the certificate. If it belongs to a CA that is no longer used, remove it from the CA file. No \
              restart is needed.",

@@ -10,9 +10,9 @@ use crate::{MemberStatus, enumerate, majority};
 
 /// A disk is nearly full if it has no room for two more segments of the WAL. A member stops when it
 /// cannot create the next segment.
-const FREE_MIN: u64 = 2 * 64_000_000;
+pub(super) const FREE_MIN: u64 = 2 * 64_000_000;
 /// A disk is also nearly full if fewer files than this can be created.
-const FREE_INODES_MIN: u64 = 100;
+pub(super) const FREE_INODES_MIN: u64 = 100;
 /// A process lacks CPU time if one of its threads waits for a CPU for this share of the time.
 const CPU_WAIT_PERCENT: u64 = 25;
 /// Syncs that take longer than this make writes time out, because a write may wait for two syncs,

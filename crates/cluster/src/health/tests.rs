@@ -530,3 +530,22 @@ fn a_cause_that_all_members_share_is_one_finding() {
     let ca = Certificate { subject: "CN=ca".into(), expires: 101 * DAY_MS };
     one("CN=ca of a, b and c expires", with_all(|s| vitals(s).certificate = Some(ca.clone())));
 }
+
+#[test]
+fn the_alerting_rules_have_the_thresholds_of_the_findings() {
+    let rules = include_str!("../../../../docs/monitoring/alerts.yaml");
+    let share = |percent: u64| percent as f64 / 100.0;
+    for (alert, condition) in [
+        ("EtchReplicaLags", format!("> {}", replicas::LAG_MAX_MS)),
+        ("EtchSpaceLow", format!("> {}", share(resources::QUOTA_WARNING_PERCENT))),
+        ("EtchSpaceVeryLow", format!("> {}", share(resources::QUOTA_PROBLEM_PERCENT))),
+        ("EtchDiskNearlyFull", format!("< {}e6", shortages::FREE_MIN / 1_000_000)),
+        ("EtchDiskNearlyFull", format!("< {}", shortages::FREE_INODES_MIN)),
+        ("EtchCertificateExpiresSoon", format!("< {} *", resources::EXPIRY_WARNING_DAYS)),
+        ("EtchCertificateExpiresVerySoon", format!("< {} *", resources::EXPIRY_EMERGENCY_DAYS)),
+    ] {
+        let rule = rules.split("- alert: ").find(|rule| rule.lines().next() == Some(alert));
+        let rule = rule.expect(alert).replace('\n', " ");
+        assert!(rule.contains(&format!("{condition} ")), "{alert} lacks `{condition}`");
+    }
+}
