@@ -83,7 +83,7 @@ impl Ctl {
 
     /// Connects for a long-running command, whose calls wait indefinitely for an endpoint to become
     /// reachable.
-    pub fn lasting(matches: &Matches) -> Result<Self, Failure> {
+    pub fn for_long_run(matches: &Matches) -> Result<Self, Failure> {
         Self::start(Parts::new(matches)?, false)
     }
 

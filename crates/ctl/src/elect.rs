@@ -37,7 +37,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
             return Err(bad_args(why));
         }
     };
-    let ctl = Ctl::lasting(matches)?;
+    let ctl = Ctl::for_long_run(matches)?;
     ctl.run(async {
         let session = Session::new(&ctl.client).await.map_err(failed)?;
         // Catch signals only now. Until there is a session to close, a signal should end the

@@ -49,7 +49,7 @@ struct EnvMatches {
     conflict: Option<String>,
 }
 
-fn look(flags: &[Flag], variables: &[(String, String)]) -> EnvMatches {
+fn match_variables(flags: &[Flag], variables: &[(String, String)]) -> EnvMatches {
     let mut found = EnvMatches::default();
     for (name, value) in variables.iter().filter(|(name, _)| name.starts_with(PREFIX)) {
         let flag = flags.iter().find(|f| variable(f.name) == *name);
@@ -90,7 +90,7 @@ pub fn apply(matches: &mut Matches) -> Result<(), Failure> {
     for end in variables.iter().filter_map(|(name, _)| name.strip_prefix("ETCHCTL_")) {
         log::line("warn", &format!("ETCHCTL_{end} is ignored; variables begin with {PREFIX}"), &[]);
     }
-    let found = look(&inherited(&matches.path, &matches.flags), &variables);
+    let found = match_variables(&inherited(&matches.path, &matches.flags), &variables);
     for text in &found.unknown {
         log::line("warn", "unrecognized environment variable", &[("environment-variable", text)]);
     }
@@ -169,7 +169,7 @@ mod tests {
             unknown: vec!["ETCDCTL_NOPE".into(), "ETCDCTL_USER".into()],
             conflict: None,
         };
-        assert_eq!(look(&global_flags(), &given), want);
+        assert_eq!(match_variables(&global_flags(), &given), want);
     }
 
     #[test]
@@ -178,13 +178,16 @@ mod tests {
         flags.push(crate::endpoint::cluster_flag());
         let given = variables(&[("ETCDCTL_CLUSTER", "true")]);
         for path in ["etcdctl endpoint status", "etch ctl endpoint status"] {
-            let found = look(&inherited(path, &flags), &given);
+            let found = match_variables(&inherited(path, &flags), &given);
             assert_eq!(found.set, [("cluster", "true".to_owned())]);
         }
-        let found = look(&inherited("etcdctl defrag", &flags), &given);
+        let found = match_variables(&inherited("etcdctl defrag", &flags), &given);
         assert_eq!(found.unknown, ["ETCDCTL_CLUSTER"]);
         flags.last_mut().unwrap().given = true;
-        assert_eq!(look(&inherited("etcdctl endpoint status", &flags), &given).conflict, None);
+        assert_eq!(
+            match_variables(&inherited("etcdctl endpoint status", &flags), &given).conflict,
+            None
+        );
     }
 
     #[test]
@@ -192,6 +195,6 @@ mod tests {
         let mut flags = global_flags();
         flags[0].given = true;
         let given = variables(&[("ETCDCTL_ENDPOINTS", "x:1"), ("ETCDCTL_NOPE", "1")]);
-        assert_eq!(look(&flags, &given).conflict.as_deref(), Some("ETCDCTL_ENDPOINTS"));
+        assert_eq!(match_variables(&flags, &given).conflict.as_deref(), Some("ETCDCTL_ENDPOINTS"));
     }
 }

@@ -68,7 +68,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if waits && !matches.is_on("debug") {
         trace::connections("get");
     }
-    let mut ctl = if waits { Ctl::lasting(matches)? } else { Ctl::new(matches)? };
+    let mut ctl = if waits { Ctl::for_long_run(matches)? } else { Ctl::new(matches)? };
     ctl.display.value_only = matches.is_on("print-value-only");
     ctl.display.set_decode(matches, request.keys_only)?;
     let refused = refused(matches, &ctl.display);

@@ -94,7 +94,7 @@ fn keep_alive_run(matches: &Matches) -> Result<(), Failure> {
         let kept = ctl.try_ask(async |client| client.lease_keep_alive(id).await);
         return ctl.display.kept_alive(kept.map_err(bad_connection)?.first());
     }
-    let ctl = Ctl::lasting(matches)?;
+    let ctl = Ctl::for_long_run(matches)?;
     ctl.run(keep(&ctl, id))
 }
 

@@ -102,7 +102,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     if !matches.is_on("debug") {
         trace::connections("make-mirror");
     }
-    let ctl = Ctl::lasting(matches)?;
+    let ctl = Ctl::for_long_run(matches)?;
     let config = target(&ctl.matches, destination, login)?;
     ctl.run(async {
         let limit = connect::span(&ctl.matches, "dial-timeout");

@@ -66,13 +66,13 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         if !matches.args.is_empty() {
             surplus::refuse(matches, bad_args("watch --interactive takes no arguments"))?;
         }
-        let ctl = lasting(matches)?;
+        let ctl = connect(matches)?;
         // The watches print, so they must not run on the runtime's worker thread.
         return ctl.run(LocalSet::new().run_until(interactive(&ctl, &given)));
     }
     let asked = WatchCommand::new(matches, &given).map_err(bad_args)?;
     surplus::check_keys(matches, &asked.spec.keys)?;
-    let ctl = lasting(matches)?;
+    let ctl = connect(matches)?;
     let spec = asked.spec.check().map_err(bad_args)?;
     if matches.is_on("initial") {
         return ctl.run(keep_current(&ctl, &spec.range(), &asked.exec));
@@ -83,11 +83,11 @@ fn run(matches: &Matches) -> Result<(), Failure> {
     })
 }
 
-fn lasting(matches: &Matches) -> Result<Ctl, Failure> {
+fn connect(matches: &Matches) -> Result<Ctl, Failure> {
     if !matches.is_on("debug") {
         trace::connections("watch");
     }
-    let mut ctl = Ctl::lasting(matches)?;
+    let mut ctl = Ctl::for_long_run(matches)?;
     ctl.display.set_decode(matches, false)?;
     Ok(ctl)
 }
@@ -208,14 +208,16 @@ async fn follow(
 ) -> Result<(), Failure> {
     let watch = match watch {
         Ok(watch) => watch,
-        Err(error) => return over(&display, &refused(&error), WatchOutput::default()),
+        Err(error) => return print_canceled(&display, &refused(&error), WatchOutput::default()),
     };
     let created = *watch.created();
     let mut watch = ReadAhead::new(watch);
     while let Some(message) = watch.next().await {
         let message = match message {
             Ok(message) => message,
-            Err(error) => return over(&display, &text(&error), last(created, &error)),
+            Err(error) => {
+                return print_canceled(&display, &text(&error), final_response(created, &error));
+            }
         };
         let revision = message.header.revision;
         if message.is_progress() {
@@ -291,14 +293,14 @@ fn refused(error: &Error) -> String {
 
 /// Builds the final response of a canceled watch. The server sends such a response only if the
 /// watched revision was compacted.
-fn last(created: pb::ResponseHeader, error: &Error) -> WatchOutput {
+fn final_response(created: pb::ResponseHeader, error: &Error) -> WatchOutput {
     let Error::Compacted { revision } = *error else { return WatchOutput::default() };
     let header = pb::ResponseHeader { revision: 0, ..created };
     WatchOutput { header, compact_revision: revision, ..WatchOutput::default() }
 }
 
 /// Prints why a watch was canceled, and its final response.
-fn over(display: &Display, why: &str, last: WatchOutput) -> Result<(), Failure> {
+fn print_canceled(display: &Display, why: &str, last: WatchOutput) -> Result<(), Failure> {
     eprintln!("watch was canceled ({why})");
     display.watched(&WatchOutput { canceled: true, ..last })
 }
@@ -357,12 +359,12 @@ async fn interactive(ctl: &Ctl, given: &EnvRange) -> Result<(), Failure> {
         let Some(line) = line.transpose()?.flatten() else {
             return Err(invalid(format!("{what} EOF")));
         };
-        obey(ctl, given, &line, &tell).await?;
+        run_line(ctl, given, &line, &tell).await?;
     }
 }
 
 /// Executes one `watch` or `progress` line in interactive mode.
-async fn obey(
+async fn run_line(
     ctl: &Ctl,
     given: &EnvRange,
     line: &[u8],

@@ -33,7 +33,7 @@ pub fn command() -> Command {
 
 fn run(matches: &Matches) -> Result<(), Failure> {
     let (limit, count) = LOADS[load(matches)?];
-    let ctl = Ctl::lasting(matches)?;
+    let ctl = Ctl::for_long_run(matches)?;
     ctl.run(async {
         let prefix = words::bytes(matches.text("prefix"));
         let clients = clients(&ctl, count).await?;

@@ -38,7 +38,7 @@ fn run(matches: &Matches) -> Result<(), Failure> {
         let why = "lock takes a lock name argument and an optional command to execute";
         return Err(bad_args(why));
     };
-    let ctl = Ctl::lasting(matches)?;
+    let ctl = Ctl::for_long_run(matches)?;
     ctl.run(async {
         let session = session(&ctl.client, matches.number("ttl")).await.map_err(failed)?;
         // Catch signals only now. Until there is a session to close, a signal should end the

@@ -63,7 +63,7 @@ fn faults(read: impl FnOnce(&mut Findings<'_>)) -> (Option<String>, Option<Strin
 
 /// Verifies all files, and adds findings for the damaged ones to `out`. Returns the counts of
 /// the database's pages, unless they are damaged.
-pub fn look(
+pub fn check(
     input: &Input,
     report: Option<&Report>,
     database: &Snapshot,
@@ -127,7 +127,7 @@ pub fn look(
         }));
     }
     if let Input::Snapshot(path) = input {
-        look_at_digest(path, targets, out);
+        check_digest(path, targets, out);
     }
     checked
 }
@@ -156,7 +156,7 @@ fn damaged_old_log(what: String, first: &Path, targets: &[Target]) -> Finding {
 }
 
 /// Checks the SHA-256 at the end of a snapshot file, which a restore would verify.
-fn look_at_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
+fn check_digest(path: &Path, targets: &[Target], out: &mut Vec<Finding>) {
     let verify = || -> anyhow::Result<bool> {
         let file = files::disk().open(path, Open::Read)?;
         let (_, has_digest) = digest::split(file.len()?);

@@ -16,7 +16,7 @@ use crate::files;
 
 /// Checks the settings against the data directory `dir`, and adds the findings to `out`. `config` is
 /// what etch makes of the settings.
-pub fn look(
+pub fn check(
     settings: &Settings,
     config: Option<&Config>,
     input: &Input,

@@ -43,7 +43,7 @@ const SIZES: &[&str] = &[
 
 /// Checks the server's settings for each target that is a release of etcd, and adds the findings to
 /// `out`.
-pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
+pub fn check(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     let etcds: Vec<Target> = targets.iter().copied().filter(|t| *t != Target::Etch).collect();
     for setting in &settings.list {
         if in_etcd::own_flags().any(|own| own == setting.name) {
@@ -225,7 +225,7 @@ mod tests {
 
     fn findings(text: &str, target: Target) -> Vec<(&'static str, Severity, String)> {
         let mut out = Vec::new();
-        look(&Settings::parse(text.as_bytes()).unwrap(), &[target], &mut out);
+        check(&Settings::parse(text.as_bytes()).unwrap(), &[target], &mut out);
         out.iter()
             .filter_map(|f| Some((f.code, f.severity()?, f.effects[0].text.clone())))
             .collect()

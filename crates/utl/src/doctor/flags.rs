@@ -130,7 +130,7 @@ static OLD_VALUES: &[(u32, &str, &str, &str)] =
 const GATES_SINCE_3_7: &[&str] = &["FastLeaseKeepAlive", "PriorityRequest"];
 
 /// Checks the server's settings for each target, and adds the findings to `out`.
-pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
+pub fn check(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) {
     for setting in &settings.list {
         let key = KEYS.iter().find(|(key, ..)| setting.is_key() && *key == setting.name);
         let name = key.map_or(setting.name.as_str(), |(_, flag, _)| flag);
@@ -247,14 +247,14 @@ mod tests {
     fn a_key_is_replaced_by_a_key() {
         let setting = Setting { name: "discovery".into(), value: "u".into(), line: 1, form: KEY };
         let mut out = Vec::new();
-        look(&Settings { list: vec![setting], ..Settings::default() }, &[Target::Etch], &mut out);
+        check(&Settings { list: vec![setting], ..Settings::default() }, &[Target::Etch], &mut out);
         assert_eq!(out[0].action, "use the key discovery-config");
     }
 
     fn codes(form: Form, name: &str, value: &str, target: Target) -> Vec<(&'static str, Severity)> {
         let setting = Setting { name: name.into(), value: value.into(), line: 1, form };
         let mut out = Vec::new();
-        look(&Settings { list: vec![setting], ..Settings::default() }, &[target], &mut out);
+        check(&Settings { list: vec![setting], ..Settings::default() }, &[target], &mut out);
         out.iter().filter_map(|f| Some((f.code, f.severity()?))).collect()
     }
 

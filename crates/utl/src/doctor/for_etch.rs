@@ -19,7 +19,7 @@ pub const SERVICE_DIR: &str = "/var/lib/etcd";
 const ACTIONS: [&str; 4] = ["help", "version", "check-config", "env-file"];
 
 /// Adds the server's findings to `out`, and returns its configuration if that is valid.
-pub fn look(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) -> Option<Config> {
+pub fn check(settings: &Settings, targets: &[Target], out: &mut Vec<Finding>) -> Option<Config> {
     let given = Given::new(settings);
     let (config, findings) = etch_config::judge(&given.args, &given.env, settings.file.as_ref());
     for found in findings.iter().filter(|found| !found.message.contains(PLACEHOLDER)) {
@@ -140,7 +140,7 @@ mod tests {
 
     fn worst(text: &str, target: Target) -> Option<Severity> {
         let mut out = Vec::new();
-        look(&Settings::parse(text.as_bytes()).unwrap(), &[target], &mut out);
+        check(&Settings::parse(text.as_bytes()).unwrap(), &[target], &mut out);
         out.iter().filter_map(Finding::severity).max()
     }
 

@@ -17,7 +17,7 @@ const MAX_LEARNERS: i64 = 1;
 const TOO_MANY: &str = "does not start: too many learner members in cluster";
 
 /// Runs all membership checks, and adds the findings to `out`.
-pub fn look(
+pub fn check(
     data: &Data,
     log: &Log,
     settings: &Settings,

@@ -170,18 +170,18 @@ impl Doctor<'_> {
         let data = opened.as_ref().ok().map(|(_, data)| data);
         let targets = self.targets(data.map(|data| data.version.minor));
         let mut out = Vec::new();
-        flags::look(&self.settings, &targets, &mut out);
-        let config = for_etch::look(&self.settings, &targets, &mut out);
-        etch_only::look(&self.settings, &targets, &mut out);
-        self.settings.unit.look(&targets, &mut out);
-        data_dir::look(&self.settings, config.as_ref(), input, self.path, &targets, &mut out);
+        flags::check(&self.settings, &targets, &mut out);
+        let config = for_etch::check(&self.settings, &targets, &mut out);
+        etch_only::check(&self.settings, &targets, &mut out);
+        self.settings.unit.check(&targets, &mut out);
+        data_dir::check(&self.settings, config.as_ref(), input, self.path, &targets, &mut out);
         let found = report.iter().flat_map(|report| &report.findings);
         out.extend(found.map(|finding| damage::of_directory(finding, &targets)));
         match &opened {
             Ok((database, data)) => {
-                let checked = damage::look(input, report.as_ref(), database, &targets, &mut out);
+                let checked = damage::check(input, report.as_ref(), database, &targets, &mut out);
                 let in_use = checked.as_ref().map(|checked| checked.in_use);
-                storage::look(
+                storage::check(
                     data,
                     in_use.unwrap_or(data.size),
                     &self.settings,
@@ -197,7 +197,7 @@ impl Doctor<'_> {
             Err(e) => out.push(damage::no_data(report.as_ref(), e, &targets)),
         }
         if let Input::Member { snap, wal } = input {
-            storage::look_around(snap, wal, data, &targets, &mut out);
+            storage::check_free_space(snap, wal, data, &targets, &mut out);
         }
         let written =
             data.map(|Data { version, .. }| format!("etcd {}.{}", version.major, version.minor));
@@ -216,7 +216,7 @@ impl Doctor<'_> {
     ) -> Result<(), Failure> {
         // Skip the membership checks for a snapshot, because a restore replaces all members.
         let Input::Member { snap, wal } = input else {
-            versions::look(data, None, targets, out);
+            versions::check(data, None, targets, out);
             return Ok(());
         };
         // The report has a WAL that stays unreadable, but not an error that passes.
@@ -226,7 +226,7 @@ impl Doctor<'_> {
                 Some(Err(why)) if !is_reported => return Err(Failure::new(exit::ERROR, why)),
                 log => log.and_then(Result::ok),
             };
-        versions::look(data, log.as_ref(), targets, out);
+        versions::check(data, log.as_ref(), targets, out);
         if let Some(log) = &log {
             let (files, disk) = (Recovery::new(wal, snap), RealDisk::new());
             let has_run_etch = files.has_run_etch(&disk, has_checksums).map_err(crate::failed)?;
@@ -235,7 +235,7 @@ impl Doctor<'_> {
             versions::old_requests(log, may_drop, targets, out);
             damage::missing(wal, log, targets, out);
             if report.is_none_or(|report| report.restored_members.is_empty()) {
-                members::look(data, log, &self.settings, targets, out);
+                members::check(data, log, &self.settings, targets, out);
             }
         }
         Ok(())

@@ -15,7 +15,7 @@ use super::settings::Settings;
 const DEFAULT_QUOTA: u64 = 2 << 30;
 
 /// Checks the quota and the alarms. `in_use` is the size of the database without free pages.
-pub fn look(
+pub fn check(
     data: &Data,
     in_use: u64,
     settings: &Settings,
@@ -64,7 +64,7 @@ pub fn look(
 }
 
 /// Checks the free space on the file systems of the database and the WAL.
-pub fn look_around(
+pub fn check_free_space(
     snap: &Path,
     wal: &Path,
     data: Option<&Data>,

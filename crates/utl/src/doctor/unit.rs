@@ -108,7 +108,7 @@ impl Unit {
     }
 
     /// Adds the findings about the unit to `out`.
-    pub fn look(&self, targets: &[Target], out: &mut Vec<Finding>) {
+    pub fn check(&self, targets: &[Target], out: &mut Vec<Finding>) {
         let named = self.environment_files.iter().map(|Directive { place, value }| {
             // A leading dash makes the file optional.
             let path = value.trim_prefix('-');
@@ -175,7 +175,7 @@ mod tests {
         ] {
             let text = format!("[Service]\nExecStart=/usr/bin/etcd\n{}\n", lines.join("\n"));
             let mut findings = Vec::new();
-            Settings::parse(text.as_bytes()).unwrap().unit.look(&[target], &mut findings);
+            Settings::parse(text.as_bytes()).unwrap().unit.check(&[target], &mut findings);
             assert_eq!(findings.iter().find_map(Finding::severity), severity, "{text}{target}");
         }
     }

@@ -10,7 +10,7 @@ use super::finding::{Finding, OLDEST, Severity, Target};
 pub const PENDING: &str = "version-change-pending";
 
 /// Runs the version checks, and adds the findings to `out`.
-pub fn look(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Finding>) {
+pub fn check(data: &Data, log: Option<&Log>, targets: &[Target], out: &mut Vec<Finding>) {
     let written = data.version;
     out.push(too_new(written, log.is_some(), targets));
     out.push(too_old(written, targets));
