@@ -91,6 +91,12 @@ impl Recovery {
         durable_commit: u64,
         dropped: Dropped,
     ) -> MemberParts {
+        // The report has refused every directory with another order.
+        let indexes = [at.index(), state.index(), log.last_index];
+        assert!(
+            indexes.is_sorted(),
+            "invariant I4: the indexes of the raft snapshot, the B+tree and the log's end are {indexes:?}"
+        );
         let (voters, learners) = state.members().voters_and_learners();
         let conf_state = ConfState { voters, learners, ..ConfState::default() };
         let hard_state = HardState {
