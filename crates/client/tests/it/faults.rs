@@ -358,6 +358,19 @@ fn old_clusters_are_refused_only_on_request() {
         let status = server.client().await.status(&server.endpoint).await.expect("status");
         assert!(status.version.starts_with("3."), "{}", status.version);
     });
+    run(async {
+        let server = Mock::start(async |mut call| {
+            call.next::<pb::StatusRequest>().await.expect("a request");
+            call.say(&pb::StatusResponse { version: "3.5.21".into(), ..Default::default() });
+            call.end(0, "");
+        })
+        .await;
+        let config = || Config::new([server.endpoint.as_str()]);
+        let refused = Client::connect(config().reject_old_cluster(true)).await;
+        assert_eq!(refused.err(), Some(Error::OldCluster("3.5.21".into())));
+        let client = Client::connect(config()).await.expect("any version");
+        assert_eq!(client.status(&server.endpoint).await.expect("status").version, "3.5.21");
+    });
 }
 
 #[test]
