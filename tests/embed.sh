@@ -10,7 +10,7 @@ project=$(mktemp -d)
 trap 'rm -rf "$project"' EXIT
 cd "$project"
 mkdir src tests
-cp "$root/crates/server/tests/embed.rs" tests
+cp "$root/crates/server/tests/it/embed.rs" tests
 cp "$root/crates/server/examples/embed.rs" src/main.rs
 cat >Cargo.toml <<MANIFEST
 [package]
