@@ -3,11 +3,13 @@ package cluster
 // What waits during an overload, and in which order. TestOverload in the package load has the figures.
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -16,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 
 	"etch.test/interop/harness"
 )
@@ -112,6 +115,55 @@ func TestStalledReadersHoldUpNoList(t *testing.T) {
 	}
 	if got := harness.OK[*clientv3.GetResponse](t)(client.Get(harness.Timeout(), "listed/", clientv3.WithPrefix())); len(got.Kvs) != keys {
 		t.Errorf("the list has %d keys", len(got.Kvs))
+	}
+}
+
+// The relay stands for a member that is too busy to read a flood of writes.
+func TestRenewalsPassTheWritesOfAProxy(t *testing.T) {
+	t.Parallel()
+	s, direct := harness.Etch(t)
+	lease := clientv3.LeaseID(harness.NewLease(t, direct, 600))
+	var blocked, closed atomic.Bool
+	relay := harness.StartRelay(t, harness.AnyPort, func(client harness.RelayClient) harness.RelayRoute {
+		route := harness.RelayRoute{Target: s.Endpoint()}
+		route.Requests = func(piece []byte) []byte {
+			if bytes.Contains(piece, []byte("floodflood")) {
+				blocked.Store(true)
+				// The proxy keeps a connection on which it still receives something.
+				for ; t.Context().Err() == nil && !closed.Load(); time.Sleep(harness.ShortBackoff) {
+					_, err := client.Write([]byte("\x00\x00\x04\x08\x00\x00\x00\x00\x00\x00\x00\x00\x01")) // WINDOW_UPDATE
+					closed.Store(err != nil)
+				}
+			}
+			return piece
+		}
+		return route
+	})
+	proxy := harness.StartGrpcProxy(t, "--endpoints="+relay.Addr, "--threads=1")
+	client := harness.OpenClient(t, clientv3.Config{Endpoints: []string{proxy.Addr}})
+	go client.Put(t.Context(), "key", strings.Repeat("flood", 1000))
+	harness.Until(t, "the write has blocked its connection", harness.Holds(blocked.Load))
+	harness.OK[*clientv3.LeaseKeepAliveResponse](t)(client.KeepAliveOnce(harness.Timeout(), lease))
+	if closed.Load() {
+		t.Error("the renewal has waited for the end of the write's connection")
+	}
+}
+
+// A member cannot see a proxy's JSON client leave. If that client's write waited, a newer write could pass it.
+func TestWaitingWritesIncludeNoneOfAProxysJSONClient(t *testing.T) {
+	t.Parallel()
+	w := freezeWrites(t)
+	value := strings.Repeat("v", largeWriteBytes)
+	w.begin(t, largeWrites, func(int) { w.busy.Put(t.Context(), "crowd", value) })
+	w.begin(t, 1, func(int) {
+		w.busy.Put(metadata.AppendToOutgoingContext(t.Context(), "etch-may-hang-up", "1"), "key", "old"+value)
+	})
+	w.begin(t, 1, func(int) { w.other.Put(t.Context(), "key", "new") })
+	harness.Fine(t, w.follower.Cmd.Process.Signal(syscall.SIGCONT))
+	w.running.Wait()
+	kvs := harness.OK[*clientv3.GetResponse](t)(w.other.Get(harness.Timeout(), "key")).Kvs
+	if len(kvs) != 1 || string(kvs[0].Value) != "new" {
+		t.Errorf("the key is %.80s", fmt.Sprint(kvs))
 	}
 }
 

@@ -36,7 +36,7 @@ type RelayClient struct {
 type RelayRoute struct {
 	Target            string // without a target, the connection is closed
 	dialer            net.Dialer
-	requests, Answers RelayFilter // optional
+	Requests, Answers RelayFilter // optional
 }
 
 // RelayFilter gets each piece that is read in one direction, and returns what to send instead. It may block.
@@ -57,7 +57,7 @@ func StartRelay(t testing.TB, address string, route func(RelayClient) RelayRoute
 			return
 		}
 		if server, err := way.dialer.Dial("tcp", way.Target); err == nil {
-			go way.requests.forward(server, client.Input)
+			go way.Requests.forward(server, client.Input)
 			way.Answers.forward(client, server)
 		}
 	}
@@ -151,7 +151,7 @@ func (c *Cluster) RelayPeers(t testing.TB) *PeerLinks {
 			var dialer atomic.Uint64
 			return RelayRoute{
 				Target: hidden,
-				requests: func(piece []byte) []byte {
+				Requests: func(piece []byte) []byte {
 					if found := dialerHeader.FindSubmatch(piece[:min(len(piece), 1000)]); found != nil {
 						id, _ := strconv.ParseUint(string(found[1]), 16, 64)
 						dialer.CompareAndSwap(0, id)

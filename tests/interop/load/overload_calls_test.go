@@ -47,7 +47,7 @@ type overloadCluster struct {
 	groups   []*harness.CPUCgroup
 	tlsPorts []string // for each member, the address of a second client port, with TLS
 	identity harness.Identity
-	targets  []int // the members that clients call
+	targets  []string // the endpoints that clients call
 }
 
 func startOverloadCluster(t testing.TB, row overloadRow) *overloadCluster {
@@ -63,9 +63,15 @@ func startOverloadCluster(t testing.TB, row overloadRow) *overloadCluster {
 	}
 	c.Start(t)
 	c.leader = c.Leader(t)
-	c.targets = []int{c.leader}
-	if row.load.viaFollowers {
-		c.targets = []int{(c.leader + 1) % 3, (c.leader + 2) % 3}
+	endpoint := func(afterLeader int) string { return c.Members[(c.leader+afterLeader)%3].OwnEndpoint() }
+	switch {
+	case row.load.viaFollowers:
+		c.targets = []string{endpoint(1), endpoint(2)}
+	case row.load.viaProxy:
+		ready := harness.ProxyReady
+		c.targets = []string{harness.StartFrontend(t, row.program, ready, "grpc-proxy", "start", "--endpoints="+endpoint(0)).Addr}
+	default:
+		c.targets = []string{endpoint(0)}
 	}
 	return c
 }
@@ -79,7 +85,7 @@ func (c *overloadCluster) limited(t testing.TB, measure func()) {
 
 // connect returns a client with an established connection. Clients with consecutive numbers use the targets in turn.
 func (c *overloadCluster) connect(t testing.TB, number int) *clientv3.Client {
-	client := c.ClientOf(t, c.Members[c.targets[number%len(c.targets)]].OwnEndpoint())
+	client := c.ClientOf(t, c.targets[number%len(c.targets)])
 	harness.OK[*clientv3.GetResponse](t)(client.Get(harness.Timeout(), "small", clientv3.WithSerializable()))
 	return client
 }

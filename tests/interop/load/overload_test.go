@@ -23,8 +23,8 @@ import (
 var (
 	overloadProgramsFlag     = flag.String("overload-programs", "etcd,etch", "the programs of TestOverload, as names or absolute paths")
 	overloadCoresFlag        = flag.String("overload-cores", "0.1,1", "the CPU limits of the leader in TestOverload")
-	overloadLoadsFlag        = flag.String("overload-loads", "transactions,lists,json,logins,handshakes,watches,mix,no-pause,followers,puts,gets", "the loads of TestOverload")
-	overloadTogetherFlag     = flag.Int("overload-together", 1, "how many rows of TestOverload run at a time; followers, puts, gets and rows with a whole core run alone")
+	overloadLoadsFlag        = flag.String("overload-loads", "transactions,lists,json,logins,handshakes,watches,mix,no-pause,followers,proxy,puts,gets", "the loads of TestOverload")
+	overloadTogetherFlag     = flag.Int("overload-together", 1, "how many rows of TestOverload run at a time; followers, proxy, puts, gets and rows with a whole core run alone")
 	overloadFactorFlag       = flag.Float64("overload-factor", 10, "the load of TestOverload, as a multiple of the capacity")
 	overloadTimeoutFlag      = flag.Duration("overload-timeout", 2*time.Second, "the timeout of each call of TestOverload")
 	overloadCapacityTimeFlag = flag.Duration("overload-capacity-time", 3*time.Second, "how long TestOverload measures the capacity for each kind of call")
@@ -39,6 +39,7 @@ type overloadLoad struct {
 	kinds        []callKind
 	retryAtOnce  bool
 	viaFollowers bool
+	viaProxy     bool
 	runsAlone    bool // the generator or the followers need whole cores for this load
 }
 
@@ -52,6 +53,7 @@ var overloadLoads = map[string]overloadLoad{
 	"mix":          {kinds: []callKind{largeLists, firstLogins, tlsHandshakes, largeTransactions}},
 	"no-pause":     {kinds: []callKind{largeLists}, retryAtOnce: true},
 	"followers":    {kinds: []callKind{largeTransactions}, viaFollowers: true, runsAlone: true},
+	"proxy":        {kinds: []callKind{largeTransactions}, viaProxy: true, runsAlone: true},
 	"puts":         {kinds: []callKind{smallPuts}, runsAlone: true},
 	"gets":         {kinds: []callKind{smallGets}, runsAlone: true},
 }

@@ -1,10 +1,12 @@
 //! Lease renewals. A thread's clients with the same token share one stream to the cluster. Only
 //! renewals that a client waits for are sent, so the lease of a silent client expires in time.
 //!
+//! The streams have their own connections to the members, so that no renewal waits behind other calls.
+//!
 //! A follower of etcd forwards the renewals of a stream to the leader one at a time. If renewals
 //! queue up, they are therefore spread over several parallel streams.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -23,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use super::Proxy;
 use super::metadata::{self, Forwarded};
 use super::threads::Counters;
-use super::upstream::{Health, Link, is_members_fault, stream_status};
+use super::upstream::{Health, Link, Upstream, is_members_fault, stream_status};
 use super::watch::Caller;
 
 /// The maximum number of unanswered lease renewals of one client stream. At the limit, the proxy
@@ -46,7 +48,20 @@ const WIDTH_LIFETIME: Duration = Duration::from_secs(30);
 /// A thread's `LeaseKeepAlive` streams to the cluster, each with the task that runs it. Clients
 /// with the same token and require-leader flag share a stream.
 #[derive(Default)]
-pub(super) struct SharedStreams(RefCell<HashMap<Caller, (Rc<SharedStream>, AbortHandle)>>);
+pub(super) struct SharedStreams {
+    streams: RefCell<HashMap<Caller, (Rc<SharedStream>, AbortHandle)>>,
+    upstream: OnceCell<Rc<Upstream>>,
+}
+
+/// Returns the thread's links for renewals. The first call begins to connect them.
+fn own_upstream(proxy: &Proxy) -> &Upstream {
+    proxy.renewals.upstream.get_or_init(|| {
+        let upstream = proxy.upstream.sibling();
+        let endpoints = proxy.shared.endpoints.subscribe();
+        tokio::task::spawn_local(Rc::clone(&upstream).follow(endpoints, false));
+        upstream
+    })
+}
 
 #[derive(Default)]
 struct SharedStream {
@@ -145,8 +160,8 @@ struct Subscription<'a> {
 
 impl<'a> Subscription<'a> {
     fn new(proxy: &'a Rc<Proxy>, caller: &'a Caller) -> Self {
-        let mut lines = proxy.lines.0.borrow_mut();
-        let (shared, _) = lines.entry(caller.clone()).or_insert_with(|| {
+        let mut streams = proxy.renewals.streams.borrow_mut();
+        let (shared, _) = streams.entry(caller.clone()).or_insert_with(|| {
             let shared = Rc::<SharedStream>::default();
             let task =
                 tokio::task::spawn_local(Rc::clone(&shared).run(Rc::clone(proxy), caller.clone()));
@@ -163,7 +178,7 @@ impl Drop for Subscription<'_> {
         let mut clients = self.shared.clients.borrow_mut();
         clients.remove(&Rc::as_ptr(&self.client));
         if clients.is_empty()
-            && let Some((_, task)) = self.proxy.lines.0.borrow_mut().remove(self.caller)
+            && let Some((_, task)) = self.proxy.renewals.streams.borrow_mut().remove(self.caller)
         {
             task.abort();
         }
@@ -249,7 +264,7 @@ impl Drop for Calls<'_> {
 
 impl SharedStream {
     async fn run(self: Rc<Self>, proxy: Rc<Proxy>, caller: Caller) {
-        let upstream = &proxy.upstream;
+        let upstream = own_upstream(&proxy);
         let mut width = 1;
         loop {
             let link = match upstream.link().await {
@@ -268,7 +283,10 @@ impl SharedStream {
                 Ok(needed) => width = needed,
                 Err(status) => {
                     link.note(&status);
-                    if !self.refuse(&status, upstream.healthy() > 0) {
+                    // The links for renewals may still be connecting.
+                    let has_other_member = upstream.healthy() > 0
+                        || proxy.upstream.has_healthy_other_than(&link.address);
+                    if !self.refuse(&status, has_other_member) {
                         sleep(BACKOFF).await;
                     }
                 }

@@ -91,7 +91,7 @@ struct Shared {
 struct Proxy {
     shared: Arc<Shared>,
     upstream: Rc<Upstream>,
-    lines: SharedStreams,
+    renewals: SharedStreams,
     counters: Arc<Counters>,
     limits: Rc<Limits>,
     handshakes: Rc<HandshakeLimiter>,

@@ -82,7 +82,7 @@ fn begin(shared: Arc<Shared>, number: usize, mut inbox: Inbox) -> Rc<Proxy> {
     spawn_local(Rc::clone(&upstream).follow(shared.endpoints.subscribe(), number == 0));
     let proxy = Rc::new(Proxy {
         upstream,
-        lines: <_>::default(),
+        renewals: <_>::default(),
         counters: Arc::clone(&shared.threads[number].counters),
         limits: Rc::new(shared.config.limits.clone()),
         handshakes: HandshakeLimiter::new(Bounds::default()),

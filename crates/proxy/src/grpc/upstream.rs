@@ -52,7 +52,7 @@ pub(super) struct Upstream {
     log: Logger,
     /// The links, sorted by address so that the same endpoint comes first on all threads.
     links: RefCell<Vec<Rc<Link>>>,
-    cluster_ids: RefCell<ClusterIds>,
+    cluster_ids: Rc<RefCell<ClusterIds>>,
     turn: Cell<usize>,
     changed: Rc<Notify>,
 }
@@ -146,6 +146,18 @@ impl Upstream {
             cluster_ids: <_>::default(),
             turn: Cell::new(0),
             changed: Rc::default(),
+        })
+    }
+
+    /// Creates a second set of links to the same cluster, with its own connections and health checks.
+    pub(super) fn sibling(&self) -> Rc<Self> {
+        Rc::new(Self {
+            config: Arc::clone(&self.config),
+            log: self.log.clone(),
+            links: <_>::default(),
+            cluster_ids: Rc::clone(&self.cluster_ids),
+            turn: Cell::new(0),
+            changed: Rc::clone(&self.changed),
         })
     }
 
@@ -313,6 +325,11 @@ impl Upstream {
     /// Returns the number of healthy endpoints, as defined by `Link::is_healthy`.
     pub(super) fn healthy(&self) -> usize {
         self.links.borrow().iter().filter(|link| link.is_healthy()).count()
+    }
+
+    /// Returns whether an endpoint with another address is healthy.
+    pub(super) fn has_healthy_other_than(&self, address: &Address) -> bool {
+        self.links.borrow().iter().any(|link| link.is_healthy() && link.address != *address)
     }
 
     /// Waits until the list of healthy endpoints differs from `known`, and returns the new list.

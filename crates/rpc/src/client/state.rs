@@ -284,7 +284,7 @@ impl State {
         let stream = self.stream(slot);
         if !stream.is_queued && stream.can_send() {
             stream.is_queued = true;
-            // The messages of a lasting stream, such as lease renewals, pass the requests of unary calls.
+            // The messages of a lasting stream, such as the requests for watches, pass the requests of unary calls.
             if stream.is_finished {
                 self.ready.push_back(slot);
             } else {
