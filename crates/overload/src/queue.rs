@@ -171,6 +171,13 @@ impl<T> Queue<T> {
         Some(waiter.job)
     }
 
+    /// Records that a caller has given up a job after `took`. The queue does this itself for the jobs that wait.
+    pub fn record_abandoned(&mut self, now: Instant, took: Duration) {
+        if took >= PATIENCE_MIN {
+            self.lost_at = Some(now);
+        }
+    }
+
     /// Records the duration of a job, from its start to its end.
     pub fn record(&mut self, now: Instant, took: Duration) {
         if self.sampled_at.is_some_and(|at| now - at < SAMPLE_INTERVAL) {
@@ -229,9 +236,7 @@ impl<T> Queue<T> {
     }
 
     fn note_loss(&mut self, now: Instant, waiter: &Waiter<T>) {
-        if now - waiter.since >= PATIENCE_MIN {
-            self.lost_at = Some(now);
-        }
+        self.record_abandoned(now, now - waiter.since);
     }
 }
 

@@ -118,6 +118,41 @@ func TestStalledReadersHoldUpNoList(t *testing.T) {
 	}
 }
 
+// Clients that give up make the other watchers wait for their turns. Stalled clients must not hold those turns.
+func TestWaitingWatchersCatchUp(t *testing.T) {
+	t.Parallel()
+	s, client := harness.Etch(t, "--threads=1")
+	const keys = 5000
+	harness.PutKeys(t, client, "listed/", keys, 1000)
+	stalled := harness.OK[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(256<<20)))
+	defer stalled.Close()
+	create := &pb.WatchCreateRequest{Key: []byte("listed/"), RangeEnd: []byte("listed0"), StartRevision: 1}
+	stall := func(ctx context.Context) {
+		stream := harness.OK[pb.Watch_WatchClient](t)(pb.NewWatchClient(stalled).Watch(ctx))
+		harness.Fine(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+		harness.OK[*pb.WatchResponse](t)(stream.Recv())
+	}
+	impatient, giveUp := context.WithCancel(t.Context())
+	stall(impatient)
+	// A client that leaves sooner shows no overload.
+	time.Sleep(500 * time.Millisecond)
+	giveUp()
+	for range 10 {
+		stall(t.Context())
+	}
+	harness.Concurrently(t, 20, func(i int) error {
+		ctx := metadata.AppendToOutgoingContext(harness.Timeout(), "stream", fmt.Sprint(i))
+		seen := 0
+		for response := range client.Watch(ctx, "listed/", clientv3.WithPrefix(), clientv3.WithRev(1)) {
+			if seen += len(response.Events); seen == keys {
+				return nil
+			}
+		}
+		return fmt.Errorf("a watcher has received %d events", seen)
+	})
+}
+
 // The relay stands for a member that is too busy to read a flood of writes.
 func TestRenewalsPassTheWritesOfAProxy(t *testing.T) {
 	t.Parallel()

@@ -384,6 +384,7 @@ impl NetThreadState {
     pub fn remove_stream(&self, token: u64) {
         self.streams.remove(token);
         self.catch_ups.leave(token);
+        self.watch_ended(token, false);
     }
 
     /// Drops the pending calls when the thread ends. Each call references its connection, which

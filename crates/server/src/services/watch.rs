@@ -128,7 +128,14 @@ async fn run(
     let mut turn = pin!(call.turn_in_drain().fuse());
     // The last poll stopped at a page that is not cached.
     let mut is_cold = false;
+    let mut was_behind = false;
     loop {
+        if was_behind && state.is_behind() {
+            net.watch_woken(registration.token);
+        } else if was_behind {
+            // A request has canceled the watchers that were behind.
+            net.watch_ended(registration.token, false);
+        }
         state.tick(net.member.clock.now_ms());
         let is_dismissed = stop.has_reached(Stage::Dismissed);
         notify_quiet_watchers(net, call, &mut state, is_dismissed);
@@ -152,12 +159,16 @@ async fn run(
             return Err(proxy_notice::permission_lost(denial));
         }
         call.set_watchers(state.len());
+        if was_behind && !state.is_behind() {
+            net.watch_ended(registration.token, true);
+        }
         if !out.is_empty() {
             authorization.release_canceled(&out);
             send(net, call, &state, &mut out, sender).await?;
         }
-        if state.is_behind() {
-            net.catch_ups.join(registration.token);
+        was_behind = state.is_behind();
+        if was_behind {
+            net.watch_is_behind(registration.token, &call.info, &state);
         }
         let reads = open && state.backlog() < BACKLOG_MAX;
         if more {

@@ -307,6 +307,12 @@ impl StreamState {
         !self.unsynced.is_empty()
     }
 
+    /// The range and the next revision of the watcher that reads history next.
+    pub fn next_behind(&self) -> Option<(&KeyRange, i64)> {
+        let watcher = self.watcher(*self.unsynced.front()?);
+        Some((&watcher.range, watcher.next))
+    }
+
     /// Like [`poll`](Self::poll), for a caller that schedules the reads of history. History is read only
     /// if `may_catch_up` is true. The result leaves out the work that [`is_behind`](Self::is_behind) reports.
     pub fn poll_with(

@@ -37,6 +37,16 @@ pub fn txn_cost(store: &Store, request: &TxnRequest) -> Option<u64> {
     Some(branches_cost(store, request)).filter(|cost| *cost >= LANES[0])
 }
 
+/// Like [`cost`], for the history of a range from the revision `from` on.
+pub fn history_cost(store: &Store, range: &KeyRange, from: i64) -> Option<u64> {
+    let (usage, revision) = (store.usage(range), store.revision());
+    // The range's versions were written in at most this many revisions. Assume that those were the latest ones.
+    let revisions = usage.versions.min(revision.cast_unsigned()).max(1);
+    let unread = u64::try_from(revision + 1 - from).ok()?.min(revisions);
+    let cost = (usage.bytes + usage.versions * KEY_COST) / revisions * unread;
+    Some(cost).filter(|cost| *cost >= LANES[0])
+}
+
 #[inline]
 fn range_cost(store: &Store, request: &RangeRequest) -> u64 {
     if request.range_end.is_empty() || request.count_only {
@@ -60,13 +70,13 @@ fn branches_cost(store: &Store, request: &TxnRequest) -> u64 {
     branch(&request.success).max(branch(&request.failure))
 }
 
-/// The lanes of one network thread.
-pub struct Lanes([Rc<Lane>; LANES.len()]);
+/// The lanes of one network thread. The last lane is for watches, so that a storm of lists does not hold them up.
+pub struct Lanes([Rc<Lane>; LANES.len() + 1]);
 
 impl Lanes {
     /// Creates the lanes. `changed` is notified when a read no longer holds its place.
     pub fn new(changed: &Rc<Notify>) -> Self {
-        Self(LANES.map(|_| {
+        Self(std::array::from_fn(|_| {
             Rc::new(Lane {
                 queue: RefCell::new(Queue::new(Order::NewestFirst)),
                 round: Cell::new(1),
@@ -80,6 +90,11 @@ impl Lanes {
     /// The lane for a read with this cost.
     pub fn of(&self, cost: u64) -> &Rc<Lane> {
         &self.0[LANES.iter().rposition(|lowest| cost >= *lowest).unwrap_or(0)]
+    }
+
+    /// The lane for the watch streams that are behind.
+    pub fn watches(&self) -> &Rc<Lane> {
+        &self.0[LANES.len()]
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Rc<Lane>> {
@@ -140,7 +155,7 @@ impl Lane {
 pub struct Place {
     lane: Rc<Lane>,
     weight: u64,
-    began: Instant,
+    pub began: Instant,
     /// The last round in which the read has taken a step.
     round: Cell<u64>,
     is_held: Cell<bool>,

@@ -2,6 +2,7 @@
 //! [`lanes`] decides when a read may start, and [`window`] when a write may start. Small calls do not wait.
 
 pub mod lanes;
+mod watches;
 pub mod window;
 
 use std::cell::{Cell, RefCell};
@@ -17,6 +18,7 @@ use etch_rpc::{CallInfo, input_lag};
 use tokio::sync::{Notify, oneshot};
 
 use self::lanes::{Lane, Lanes, Place};
+use self::watches::Watches;
 use self::window::{Sent, Window};
 use super::NetThreadState;
 use super::unary::Call;
@@ -63,6 +65,8 @@ pub enum WaitingRead {
     Call(Box<Parked>, u64),
     /// A `RangeStream`, which is refused by dropping the sender.
     Stream(oneshot::Sender<Rc<Place>>, u64),
+    /// The token of a watch stream that is behind. It is never refused, and leaves the queue when it ends.
+    Watch(u64, u64),
 }
 
 impl WaitingRead {
@@ -70,6 +74,7 @@ impl WaitingRead {
         match self {
             Self::Call(parked, _) => parked.has_left(waited),
             Self::Stream(sender, _) => sender.is_closed(),
+            Self::Watch(..) => false,
         }
     }
 }
@@ -91,6 +96,7 @@ impl Drop for HeldBytes {
 /// The waiting calls of one network thread. The limit of each connection's calls bounds the number of reads.
 pub struct Backlog {
     lanes: Lanes,
+    watches: Watches,
     writes: RefCell<Queue<WaitingWrite>>,
     window: RefCell<Window>,
     /// When a slow call may be logged again during an overload.
@@ -104,7 +110,14 @@ impl Default for Backlog {
         let changed = Rc::default();
         let writes = RefCell::new(Queue::new(Order::Arrival));
         let log_at = Cell::new(Instant::now());
-        Self { lanes: Lanes::new(&changed), writes, log_at, window: RefCell::default(), changed }
+        Self {
+            lanes: Lanes::new(&changed),
+            watches: Watches::default(),
+            writes,
+            log_at,
+            window: RefCell::default(),
+            changed,
+        }
     }
 }
 
@@ -301,6 +314,9 @@ impl NetThreadState {
             match next {
                 None => return,
                 Some(WaitingRead::Stream(sender, cost)) => drop(sender.send(lane.place(cost))),
+                Some(WaitingRead::Watch(stream, cost)) => {
+                    self.start_watch(stream, lane.place(cost))
+                }
                 Some(WaitingRead::Call(parked, cost)) => {
                     let Parked { mut call, start } = *parked;
                     call.place = Some(lane.place(cost));
@@ -333,7 +349,7 @@ impl NetThreadState {
                     WaitingRead::Stream(..) if lane.queue.borrow().is_overloaded(now) => {
                         self.member.metrics.server.overload_failures.inc();
                     }
-                    WaitingRead::Stream(..) => {}
+                    WaitingRead::Stream(..) | WaitingRead::Watch(..) => {}
                 }
             }
         }
