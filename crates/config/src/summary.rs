@@ -66,7 +66,7 @@ pub fn log_starting(config: &Config, log: &Logger, initialized: bool) {
         "host-whitelist" => list(&config.host_whitelist),
         "initial-cluster" => config.initial_cluster,
         "initial-cluster-state" => config.initial_cluster_state,
-        "initial-cluster-token" => config.initial_cluster_token,
+        "initial-cluster-token" => config.shown_cluster_token(),
         "quota-backend-bytes" => quota,
         "max-request-bytes" => config.max_request_bytes,
         "max-concurrent-streams" => config.max_concurrent_streams,

@@ -29,6 +29,11 @@ impl Config {
         self.name = name;
     }
 
+    /// Returns the cluster token for the log, without a joined password. The members' IDs depend on the whole token.
+    pub fn shown_cluster_token(&self) -> String {
+        redact::assignments(&self.initial_cluster_token)
+    }
+
     /// Describes the settings that do not protect the server as they seem to, each with its remedy.
     /// `has_auth` says whether the cluster has authentication on.
     pub fn unmet_demands(&self, has_auth: bool) -> Vec<String> {
@@ -117,5 +122,7 @@ mod tests {
         assert!(refusal(&[], &env).is_some_and(|why| why.contains("joined")));
         assert!(!format!("{:?}", config(&[], &env)).contains("secret"));
         assert_eq!(refusal(&[], &[("ETCD_NAME", "password")]), None);
+        let env = [("ETCD_INITIAL_CLUSTER_TOKEN", "a ETCD_DISCOVERY_PASSWORD=secret")];
+        assert_eq!(config(&[], &env).shown_cluster_token(), "a ETCD_DISCOVERY_PASSWORD=***");
     }
 }

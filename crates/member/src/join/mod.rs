@@ -304,7 +304,7 @@ async fn check_never_bootstrapped(
             "remote-cluster-id" => format!("{:x}", running.cluster),
             "local-cluster-id" => format!("{cluster:x}"),
             "initial-cluster" => initial.to_string(),
-            "initial-cluster-token" => config.initial_cluster_token,
+            "initial-cluster-token" => config.shown_cluster_token(),
         );
     }
     Ok(())
