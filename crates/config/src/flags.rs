@@ -192,12 +192,12 @@ static CLUSTERING: &[Flag] = &[
     flag(
         "initial-advertise-peer-urls",
         Urls(|c| &mut c.initial_advertise_peer_urls),
-        "The URLs at which other members reach this member. Only the first start uses this flag.",
+        "The URLs at which other members reach this member. The first start stores them, and later starts use this flag only for checks.",
     ),
     flag(
         "initial-cluster",
         Text(|c| &mut c.initial_cluster),
-        "The members of the cluster, as 'name=url,name=url'. Without --auto-join, only the first start uses this flag.",
+        "The members of the cluster, as 'name=url,name=url'. Without --auto-join, the first start stores the list. At later starts, the only voter of a cluster checks that no listed member runs as another cluster.",
     ),
     flag(
         "initial-cluster-state",
@@ -444,7 +444,7 @@ static SECURITY: &[Flag] = &[
     flag(
         "host-whitelist",
         WordSet(|c| &mut c.host_whitelist),
-        "The host names that HTTP requests without TLS may use. '*' or an empty list allows all names.",
+        "The host names that HTTP requests without TLS may use. '*' or an empty list allows all names. If you do not set this flag, the console and other web pages are still limited to IP addresses, local names and the member's own names.",
     ),
     flag(
         "tls-min-version",

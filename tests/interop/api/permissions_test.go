@@ -331,6 +331,7 @@ func both(p *harness.Pair, f func(*harness.Side)) {
 	wg.Wait()
 }
 
+// The user "nobody" sends each call without a login, which covers CVE-2026-33413.
 func TestPermissionMatrix(t *testing.T) {
 	t.Parallel()
 	// On a busy machine, the last users' tokens are idle for longer than the default TTL of five minutes.

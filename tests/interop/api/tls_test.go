@@ -703,7 +703,7 @@ func clientHello(t testing.TB) []byte {
 }
 
 // Passwords, hashes, tokens and keys appear nowhere: not in the log at its most talkative, metrics, debug pages or
-// refusals. What is written is its owner's alone.
+// refusals (CVE-2021-28235). What is written is its owner's alone.
 func TestSecretsAreNotTold(t *testing.T) {
 	t.Parallel()
 	ca := harness.NewAuthority(t, "ours")
