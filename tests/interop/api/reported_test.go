@@ -1,6 +1,6 @@
 package api
 
-// Problems with settings and certificates that users of etcd have reported, and that etch once had.
+// Problems with settings and certificates that users of etcd have reported.
 
 import (
 	"fmt"

@@ -1,6 +1,6 @@
 package storage
 
-// Problems with quotas, restores and the archive that users have reported, and that etch once had.
+// Problems with quotas, restores and the archive that users have reported.
 
 import (
 	"bytes"

@@ -1,6 +1,6 @@
 package tools
 
-// Problems with etcdctl that its users have reported, and that etch once had.
+// Problems with etcdctl that its users have reported.
 
 import (
 	"fmt"
