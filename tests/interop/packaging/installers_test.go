@@ -48,6 +48,15 @@ func TestManualNamesTheRelease(t *testing.T) {
 	}
 }
 
+// Releases have no tags, so the way back begins at the commit that the manual names.
+func TestManualNamesThePreviousRelease(t *testing.T) {
+	t.Parallel()
+	commit := strings.TrimSpace(harness.FileText(t, filepath.Join(harness.Repository, ".ci/released")))
+	if !strings.Contains(docsFile(t, "reference/versions.md"), "| `"+commit+"` |") {
+		t.Errorf("versions.md has no release with the commit %s", commit)
+	}
+}
+
 func TestEtcdTarball(t *testing.T) {
 	if os.Getenv("ETCH_PACKAGES") == "" {
 		t.Skip("ETCH_PACKAGES names no packages; `cargo xtask dist` builds them")
