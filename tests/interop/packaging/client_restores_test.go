@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"etch.test/interop/harness"
@@ -21,13 +22,14 @@ func TestClientsSurviveRestores(t *testing.T) {
 		harness.Fine(t, os.Symlink(rust, filepath.Join(s.Dir, "bin", "scenarios")))
 		harness.Fine(t, runCommands(t, s, slices.Concat(commands...)))
 	}
-	const page, secure = "docs/operators/restore.md#", "docs/getting-started/secure-cluster.md#start-a-cluster"
+	const page, byHand = "docs/operators/restore.md#", "docs/operators/restore-by-hand.md#"
+	const secure = "docs/getting-started/secure-cluster.md#start-a-cluster"
 	archived := []string{secure, "docs/operators/backup.md#continuous-backup", "docs/operators/backup.md#see-what-the-archive-has"}
 	for section, setup := range map[string][]string{
-		"recover-from-a-lost-quorum": {secure}, "restore-a-snapshot": {secure}, "restore-the-archive": archived,
-		"recover-from-a-lost-quorum-by-hand": clusterSetup, "restore-a-snapshot-by-hand": clusterSetup,
+		page + "recover-from-a-lost-quorum": {secure}, page + "restore-a-snapshot": {secure}, page + "restore-the-archive": archived,
+		byHand + "recover-from-a-lost-quorum-by-hand": clusterSetup, byHand + "restore-a-snapshot-by-hand": clusterSetup,
 	} {
-		t.Run(section, func(t *testing.T) {
+		t.Run(section[strings.Index(section, "#")+1:], func(t *testing.T) {
 			t.Parallel()
 			if len(setup) > 1 {
 				harness.Installed(t, "age-keygen")
@@ -35,7 +37,7 @@ func TestClientsSurviveRestores(t *testing.T) {
 			certificate := preparation(harness.Workstation, "openssl req -x509 -CA certs/ca.crt -CAkey certs/ca.key -subj / -noenc "+
 				"-newkey ec -pkeyopt ec_paramgen_curve:P-256 -keyout proxy.key -out proxy.crt "+
 				"-addext basicConstraints=CA:FALSE -addext extendedKeyUsage=clientAuth")
-			restore := aroundRestore(harness.Workstation, "--cacert certs/ca.crt --cert proxy.crt --key proxy.key", pageCommands(t, page+section))
+			restore := aroundRestore(harness.Workstation, "--cacert certs/ca.crt --cert proxy.crt --key proxy.key", pageCommands(t, section))
 			run(t, walk{parts: setup}.commands(t), certificate, restore)
 		})
 	}

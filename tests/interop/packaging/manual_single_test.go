@@ -11,7 +11,7 @@ import (
 	"etch.test/interop/harness"
 )
 
-const restoreSingleServer = "docs/operators/restore.md#restore-a-single-server"
+const restoreSingleServer = "docs/operators/restore-by-hand.md#restore-a-single-server"
 
 func checkSingleServers(t *testing.T) {
 	t.Parallel()

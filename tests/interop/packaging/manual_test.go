@@ -34,12 +34,12 @@ var manual = []walk{
 	}},
 	{needs: "age-keygen", parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
-		"docs/operators/backup.md#see-what-the-archive-has", "docs/operators/restore.md#put-keys-back", "docs/operators/restore.md#a-snapshot-of-any-moment",
+		"docs/operators/backup.md#see-what-the-archive-has", "docs/operators/restore.md#put-keys-back", "docs/operators/restore-by-hand.md#a-snapshot-of-any-moment",
 		"docs/operators/backup.md#practise-a-restore", "docs/operators/restore.md#restore-the-archive", "docs/operators/backup.md#verify-the-archive",
 	}},
 	{needs: "age-keygen", parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/backup.md#continuous-backup",
-		"docs/operators/backup.md#prepare-a-standby-site", "docs/operators/restore.md#move-to-a-standby-site",
+		"docs/operators/standby-site.md#prepare-a-standby-site", "docs/operators/standby-site.md#move-to-a-standby-site",
 	}},
 	{parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/getting-started/secure-cluster.md#open-the-console",
@@ -67,10 +67,10 @@ var manual = []walk{
 	{parts: []string{"docs/operators/proxies.md"}},
 	{parts: []string{"docs/operators/replicas.md"}},
 	{parts: []string{"docs/operators/usage.md"}},
-	onCluster("docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#nightly-backup", "docs/operators/backup.md#test-a-backup", "docs/operators/restore.md#restore-a-snapshot-by-hand",
+	onCluster("docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#nightly-backup", "docs/operators/backup.md#test-a-backup", "docs/operators/restore-by-hand.md#restore-a-snapshot-by-hand",
 		"docs/reference/configuration.md", "docs/reference/versions.md"),
 	onCluster("docs/operators/clusters-by-hand.md#add-a-member", "docs/operators/clusters-by-hand.md#remove-a-member", "docs/operators/clusters-by-hand.md#replace-a-member"),
-	onCluster("docs/operators/restore.md#find-the-newest-copy", "docs/operators/restore.md#recover-from-a-lost-quorum-by-hand"),
+	onCluster("docs/operators/restore.md#find-the-newest-copy", "docs/operators/restore-by-hand.md#recover-from-a-lost-quorum-by-hand"),
 	onCluster("docs/operators/maintenance.md#compaction", "docs/operators/maintenance.md#disk-space", "docs/operators/troubleshooting.md"),
 	onCluster("docs/operators/maintenance.md#remove-a-leaked-secret"),
 	{setup: clusterSetup, setupWithEtcd: true, parts: []string{"docs/operators/observer.md"}},
