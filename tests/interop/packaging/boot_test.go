@@ -21,7 +21,7 @@ const (
 	installPackage   = "docs/getting-started/install.md#debian-package"
 	installTarball   = "docs/getting-started/install.md#tarball"
 	startService     = "docs/getting-started/install.md#start-a-single-server"
-	configureService = "docs/getting-started/install.md#configure-the-service"
+	configureService = "docs/getting-started/single-server.md#configure-the-service"
 	upgradePackage   = "docs/getting-started/install.md#upgrade-the-package"
 	removePackage    = "docs/getting-started/install.md#remove-the-package"
 	runWithDocker    = "docs/getting-started/install.md#run-the-image"

@@ -35,7 +35,7 @@ func TestManualNamesTheRelease(t *testing.T) {
 	t.Parallel()
 	want := installerVersion(t, harness.Programs["etch"])
 	mention := regexp.MustCompile(`(?:/etcd:|imageTag: |etcd_version: |etcd-v)v?(\d[\w.]*\w)`)
-	for _, page := range []string{"getting-started/install.md", "operators/kubernetes.md"} {
+	for _, page := range []string{"operators/installers.md", "operators/kubernetes.md"} {
 		found := mention.FindAllStringSubmatch(docsFile(t, page), -1)
 		if len(found) == 0 {
 			t.Errorf("%s names no release", page)

@@ -1,6 +1,6 @@
 package packaging
 
-// Takes the single server of the installation guide through the other pages of the manual, as a part of TestManual.
+// Takes the single server of the guides through the other pages of the manual, as a part of TestManual.
 
 import (
 	"regexp"
