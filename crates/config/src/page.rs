@@ -1,5 +1,5 @@
-//! The generated parts of the manual: flags, feature gates and groups of the configuration file, and the flags that etcd
-//! lacks. The tests fail if a page is out of date; `cargo xtask generate` writes them.
+//! The generated part of the page on configuration: flags, the flags that etcd lacks, feature gates, and groups of the
+//! configuration file. The test fails if the page is out of date; `cargo xtask generate` writes it.
 
 use std::fmt::Write as _;
 use std::{env, fs};
@@ -37,6 +37,11 @@ fn generated() -> String {
         "\n## Flags without effect\n\netch accepts these flags of etcd, and ignores them:\n\n",
     );
     let _ = writeln!(out, "{}", ignored.join(",\n"));
+    out.push_str(
+        "\n## Flags that etcd does not have\n\n\
+         etcd refuses these flags, and ignores their variables and configuration keys:\n",
+    );
+    out.push_str(&own_flags());
     out.push_str("\n## Feature gates\n\nSet with `--feature-gates=NAME=true,NAME=false`.\n\n");
     out.push_str("| Gate | Default | Stage |\n|---|---|---|\n");
     for gate in GATES {
@@ -70,7 +75,7 @@ fn own_flags() -> String {
     names.sort_unstable();
     let lines: Vec<_> =
         names.chunks(4).map(|line| format!("`--{}`", line.join("`, `--"))).collect();
-    format!("\n{}\n\n", lines.join(",\n"))
+    format!("\n{}\n", lines.join(",\n"))
 }
 
 fn check_page(name: &str, new: &str) {
@@ -88,9 +93,4 @@ fn check_page(name: &str, new: &str) {
 #[test]
 fn the_page_on_configuration_is_generated_from_the_flags() {
     check_page("docs/reference/configuration.md", &generated());
-}
-
-#[test]
-fn the_way_back_to_etcd_names_all_flags_that_etcd_lacks() {
-    check_page("docs/operators/replace-etcd.md", &own_flags());
 }

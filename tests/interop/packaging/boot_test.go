@@ -25,8 +25,8 @@ const (
 	upgradePackage   = "docs/getting-started/install.md#upgrade-the-package"
 	removePackage    = "docs/getting-started/install.md#remove-the-package"
 	runWithDocker    = "docs/getting-started/install.md#run-the-image"
-	moveFromDebian   = "docs/operators/replace-etcd.md#move-a-single-member-of-etcd-34"
-	goBackToDebian   = "docs/operators/replace-etcd.md#go-back-to-etcd-34"
+	moveFromDebian   = "docs/operators/replace-etcd-34.md#move-a-single-member-of-etcd-34"
+	goBackToDebian   = "docs/operators/replace-etcd-34.md#go-back-to-etcd-34"
 )
 
 // bootedManual has the sections that TestBoot runs.
