@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# kubelet.sh [FLAG of go test...]: tests the image and the chart under a real kubelet. See docs/internals/boot.md.
+# kubelet.sh [FLAG of go test...]: tests the image and the chart under a real kubelet. See tests/boot/README.md.
 set -euo pipefail
 here=$(realpath "$(dirname "$0")")
 target=$(cd "$here/../.." && realpath -m "${CARGO_TARGET_DIR:-target}")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# run.sh [FLAG of go test...]: tests the packages and the image in a booted Debian. See docs/internals/boot.md.
+# run.sh [FLAG of go test...]: tests the packages and the image in a booted Debian. See tests/boot/README.md.
 set -euo pipefail
 if [ -z "${ETCH_PACKAGES:-}" ]; then
   cd "$(dirname "$0")/../.."

@@ -1,6 +1,6 @@
 package load
 
-// The control plane test: Kubernetes with simulated nodes, on etch and on etcd. See docs/internals/control-plane.md.
+// The control plane test: Kubernetes with simulated nodes, on etch and on etcd. See tests/interop/load/control-plane.md.
 
 import (
 	"flag"

@@ -72,7 +72,7 @@ func selectFleetEvents(t testing.TB, list string) []fleetEvent {
 	names := strings.Split(list, ",")
 	for _, name := range names {
 		if !slices.ContainsFunc(fleetEvents, func(e fleetEvent) bool { return e.matches(name) }) {
-			t.Fatalf("-fleet-events: unknown event %q; docs/internals/fleet.md lists the events", name)
+			t.Fatalf("-fleet-events: unknown event %q; tests/interop/load/fleet.md lists the events", name)
 		}
 	}
 	return slices.DeleteFunc(slices.Clone(fleetEvents), func(e fleetEvent) bool { return !slices.ContainsFunc(names, e.matches) })

@@ -1,6 +1,6 @@
 package load
 
-// The fleet test: what thousands of clients notice of maintenance and failures. See docs/internals/fleet.md.
+// The fleet test: what thousands of clients notice of maintenance and failures. See tests/interop/load/fleet.md.
 //
 //	ETCH_MEASURE=1 cargo xtask interop --release 'TestFleet$' -v
 

@@ -1,7 +1,7 @@
 package packaging
 
 // What ships works in a booted Debian, by the manual's commands: the package under systemd, the tarball, and the image
-// under containerd and Docker. See docs/internals/boot.md. Not here: the machines (harness_boot_test.go).
+// under containerd and Docker. See tests/boot/README.md. Not here: the machines (harness_boot_test.go).
 
 import (
 	"context"

@@ -1,7 +1,7 @@
 package packaging
 
 // The image works as kubeadm's static pod under a real kubelet, by the commands of docs/operators/kubernetes.md. See
-// docs/internals/boot.md. Not here: the chart (node_chart_test.go), and the cluster (harness_node_test.go).
+// tests/boot/README.md. Not here: the chart (node_chart_test.go), and the cluster (harness_node_test.go).
 
 import (
 	"os"
