@@ -31,6 +31,7 @@ var (
 	hiddenCommand = regexp.MustCompile(`^<!-- (.*) -->$`)
 	followedLink  = regexp.MustCompile(`^<!-- follow "(.*)"(?: on (\S+))? -->$`)
 	notInAnchors  = regexp.MustCompile(`[^\w -]`)
+	cargoRun      = regexp.MustCompile(`^cargo run *(#.*)?$`)
 )
 
 func anchor(heading string) string {
@@ -82,7 +83,7 @@ func pageCommands(t *testing.T, part string) (commands []pageCommand) {
 			}
 		case comment != nil && commandLine.MatchString(comment[1]):
 			add(comment[1], true)
-		case name == "README.md" && strings.HasPrefix(line, "cargo run "):
+		case cargoRun.MatchString(line):
 			// The server that it builds is the one that is tested here.
 			add("$ etch &", false)
 		case kind != "console":

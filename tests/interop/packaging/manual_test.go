@@ -25,7 +25,7 @@ var manual = []walk{
 	{parts: []string{"README.md"}},
 	{parts: []string{"docs/operators/logs.md"}},
 	{parts: []string{"docs/operators/client-limits.md"}},
-	{parts: []string{"docs/getting-started/demo.md"}},
+	{parts: []string{"docs/getting-started/first-steps.md"}},
 	{parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/clusters.md#status",
 		"docs/operators/clusters.md#change-the-password-of-root",
