@@ -135,7 +135,7 @@ var (
 		`\b\d+(\.\d+)? (B|[kM]B|[KM]iB)\b`,                // a size
 		`"(address|duration_us|response_bytes|raft_term)":[^,}]+`,
 		`age1\w+`,            // a key
-		`from https://\S+`,   // the member that a backup chose
+		`\) from \S+`,        // the member that a backup chose
 		`started, [^,]+, , `, // the host name of a proxy
 	}, "|"))
 	// Commands whose output also has counters, hashes or who leads; these values; and those that only look like them.

@@ -27,6 +27,11 @@ var manual = []walk{
 	{parts: []string{"docs/operators/client-limits.md"}},
 	{parts: []string{"docs/getting-started/first-steps.md"}},
 	{parts: []string{
+		"docs/getting-started/first-steps.md#start-a-server", "docs/getting-started/first-steps.md#write-and-read-a-key",
+		"docs/operators/backup.md#take-a-backup", "docs/operators/backup.md#test-a-backup",
+	}},
+	{parts: []string{"docs/operators/backup.md#try-the-continuous-backup"}},
+	{parts: []string{
 		"docs/getting-started/secure-cluster.md#start-a-cluster", "docs/operators/clusters.md#status",
 		"docs/operators/clusters.md#change-the-password-of-root",
 		"docs/operators/clusters.md#repair", "docs/operators/clusters.md#grow-and-shrink", "docs/operators/restore.md#recover-from-a-lost-quorum",
