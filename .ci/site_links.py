@@ -50,7 +50,9 @@ def replace_links(file: str, content: str) -> str:
 def index_section(index: str) -> str:
     """Returns the index as a section of the home page, because mdBook's sidebar drops the hints after the links."""
     without_home = re.sub(rf"^- .*\]\({HOME}\)\n", "", index, flags=re.MULTILINE)
-    return re.sub("^# ", "### ", without_home, flags=re.MULTILINE).removeprefix("#")
+    # An entry without a page only groups other entries.
+    linked = re.sub(r"\[([^]]+)\]\(\)", r"\1", without_home)
+    return re.sub("^# ", "### ", linked, flags=re.MULTILINE).removeprefix("#")
 
 
 def replace_in_chapters(root: Path, items: list[Any]) -> None:

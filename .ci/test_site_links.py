@@ -27,6 +27,9 @@ class SiteLinks(unittest.TestCase):
         index = "# Index\n- [Home](README.md)\n# Part\n- A page: hint\n"
         self.assertEqual(index_section(index), "## Index\n### Part\n- A page: hint\n")
 
+    def test_a_group_of_the_index_is_no_link(self):
+        self.assertEqual(index_section("# Index\n- [Group]()\n  - [a](a)\n"), "## Index\n- Group\n  - [a](a)\n")
+
     def test_other_links_and_code_stay(self):
         for text in ["[a](../monitoring/alerts.yaml)", "[a](#b)", "[a](https://etcd.io)", "```go\nf[T](../../x)\n```"]:
             self.assertEqual(replace_links("docs/operators/helm.md", text), text)
