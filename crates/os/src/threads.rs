@@ -2,6 +2,9 @@
 //!
 //! Each network thread has its own memory and file descriptors, and in the gRPC proxy its own
 //! connections to the members. So the default counts stop growing on a machine with many cores.
+//!
+//! No thread uses `SCHED_BATCH`. That policy saves CPU time under full load, but beside programs that
+//! use all cores, as in Kubernetes' control plane, a single put takes several times as long.
 
 use std::num::NonZero;
 use std::sync::OnceLock;

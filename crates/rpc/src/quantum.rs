@@ -3,6 +3,9 @@
 //! they have to wait until it ends.
 //!
 //! The short quantum takes a third of a list's throughput while small requests run beside the list.
+//!
+//! Large responses are not limited to a share of the thread's time. Small requests would gain, but a
+//! list would wait for a timer, and take several times as long.
 
 use std::cell::RefCell;
 use std::mem;

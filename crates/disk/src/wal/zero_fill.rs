@@ -6,6 +6,8 @@
 //!
 //! The zeros are unnecessary on a file system that syncs allocated blocks as fast as written blocks
 //! (`Options::fill`).
+//!
+//! Zeroing whole segments ahead of time would make every sync short, but would write every byte twice.
 
 /// The default of [`Options::fill`](super::Options::fill).
 pub(super) const FILL_BYTES: u64 = 256 << 10;

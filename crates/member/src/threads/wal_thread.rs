@@ -1,5 +1,8 @@
 //! The WAL thread: it appends all queued writes, syncs once, and reports up to where the log is
 //! durable.
+//!
+//! Syncing within the node's turn would save a wake-up. But a disk can hang at any sync, which would
+//! then stop the timeouts of all calls.
 
 use std::path::Path;
 use std::sync::mpsc::Receiver;

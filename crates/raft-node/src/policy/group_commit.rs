@@ -3,6 +3,9 @@
 //!
 //! This costs a little latency at a low rate, and saves much at a high rate. A few writers that
 //! each send one put at a time are slightly faster without group commit.
+//!
+//! No timer waits for more writers after a burst, because that would slow the few steady writers
+//! beside the burst several times.
 
 use crate::tuning::GROUP_COMMIT_WAIT_MAX_MS;
 

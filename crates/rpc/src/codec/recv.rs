@@ -367,6 +367,8 @@ impl Mux {
             return fatal(Reason::FRAME_SIZE_ERROR, "a malformed PING");
         }
         if !head.has(flag::ACK) {
+            // Go's clients estimate the bandwidth with pings. A late answer would save CPU time, but would
+            // distort their round-trip time, and slow their next large response on a long link.
             self.put_ping(flag::ACK, payload);
         } else if payload == DRAIN_PING && self.drain == Drain::Announced {
             self.refuse_later_streams();
