@@ -2,9 +2,12 @@
 //! camel case name. Unknown fields are skipped. Errors have the same messages as in Go's protobuf
 //! library.
 
+use std::borrow::Cow;
+
 use base64::Engine as _;
 use base64::engine::GeneralPurpose;
 use base64::engine::general_purpose::GeneralPurposeConfig;
+use memchr::memchr2;
 use prost::encoding::encode_varint;
 
 use crate::json::number;
@@ -30,9 +33,6 @@ struct Reader<'a> {
     depth: usize,
 }
 
-/// A field that was read: its number and its encoding, tags included.
-type Encoded = (u32, Vec<u8>);
-
 /// A parsed scalar value. `Unknown` stands for an unknown enum name, which is ignored.
 enum Scalar {
     Varint(u64),
@@ -53,35 +53,41 @@ impl Reader<'_> {
         }
         let mut seen = vec![false; kind.fields.len()];
         let mut set = vec![false; kind.oneofs.len()];
-        let mut fields: Vec<Encoded> = Vec::new();
+        let mut out = Vec::new();
+        // The number of each field, and the position of its encoding in `out`.
+        let mut fields = Vec::new();
         loop {
             let token = self.tokens.read()?;
-            match &token.kind {
+            match token.kind {
                 Tok::ObjectClose => break,
-                Tok::Name(name) => {
-                    if let Some(field) = self.field(kind, name, &token, &mut seen, &mut set)? {
-                        fields.push(field);
+                Tok::Name => {
+                    let start = out.len();
+                    if let Some(number) = self.field(kind, &token, &mut seen, &mut set, &mut out)? {
+                        fields.push((number, start..out.len()));
                     }
                 }
                 _ => return Err(self.tokens.unexpected(&token)),
             }
         }
         self.depth -= 1;
+        if fields.is_sorted_by_key(|(number, _)| *number) {
+            return Ok(out);
+        }
         fields.sort_by_key(|(number, _)| *number);
-        Ok(fields.into_iter().flat_map(|(_, encoded)| encoded).collect())
+        Ok(fields.into_iter().map(|(_, part)| &out[part]).collect::<Vec<_>>().concat())
     }
 
-    /// Reads and encodes the value of the field `name`. Returns `None` for an unknown field or a
-    /// `null` value.
+    /// Reads the value of the field that `token` names, and appends its encoding to `out`. Returns
+    /// the field's number, or `None` for an unknown field or a `null` value.
     fn field(
         &mut self,
         kind: &MessageType,
-        name: &str,
         token: &Token<'_>,
         seen: &mut [bool],
         set: &mut [bool],
-    ) -> Result<Option<Encoded>, ReadError> {
-        let Some(at) = kind.named(name) else {
+        out: &mut Vec<u8>,
+    ) -> Result<Option<u32>, ReadError> {
+        let Some(at) = kind.named(&token.content) else {
             self.tokens.skip()?;
             return Ok(None);
         };
@@ -90,14 +96,13 @@ impl Reader<'_> {
             return Err(self.tokens.fault(token, format_args!("duplicate field {}", token.text())));
         }
         // An invalid token is reported when it is consumed.
-        if self.tokens.peek().is_ok_and(|next| next.kind == Tok::Null) {
+        if self.tokens.peek().is_ok_and(|next| next == Tok::Null) {
             self.tokens.read()?;
             return Ok(None);
         }
-        let mut out = Vec::new();
         if field.is_list {
-            self.list(field, &mut out)?;
-            return Ok(Some((field.number, out)));
+            self.list(field, out)?;
+            return Ok(Some(field.number));
         }
         if let Some(one) = field.oneof
             && std::mem::replace(&mut set[one], true)
@@ -108,17 +113,17 @@ impl Reader<'_> {
             return Err(self.tokens.fault(token, text));
         }
         if let Kind::Message(inner) = field.kind {
-            bytes_field(field.number, &self.message(inner)?, &mut out);
+            bytes_field(field.number, &self.message(inner)?, out);
         } else {
             match self.scalar(field)? {
                 Scalar::Varint(0) if field.oneof.is_none() => {}
-                Scalar::Varint(value) => varint_field(field.number, value, &mut out),
+                Scalar::Varint(value) => varint_field(field.number, value, out),
                 Scalar::Bytes(value) if value.is_empty() && field.oneof.is_none() => {}
-                Scalar::Bytes(value) => bytes_field(field.number, &value, &mut out),
+                Scalar::Bytes(value) => bytes_field(field.number, &value, out),
                 Scalar::Unknown => {}
             }
         }
-        Ok(Some((field.number, out)))
+        Ok(Some(field.number))
     }
 
     fn list(&mut self, field: &Field, out: &mut Vec<u8>) -> Result<(), ReadError> {
@@ -127,7 +132,7 @@ impl Reader<'_> {
             return Err(self.tokens.unexpected(&open));
         }
         let mut packed = Vec::new();
-        while self.tokens.peek()?.kind != Tok::ArrayClose {
+        while self.tokens.peek()? != Tok::ArrayClose {
             if let Kind::Message(inner) = field.kind {
                 bytes_field(field.number, &self.message(inner)?, out);
                 continue;
@@ -160,16 +165,16 @@ impl Reader<'_> {
                 unsigned(&token).filter(|n| u32::try_from(*n).is_ok()).map(Scalar::Varint)
             }
             Kind::Uint64 => unsigned(&token).map(Scalar::Varint),
-            Kind::Text => match &token.kind {
-                Tok::Text(text) => Some(Scalar::Bytes(text.clone().into_bytes())),
+            Kind::Text => match token.kind {
+                Tok::Text => Some(Scalar::Bytes(token.content.as_bytes().to_vec())),
                 _ => None,
             },
-            Kind::Blob => match &token.kind {
-                Tok::Text(text) => base64(text).map(Scalar::Bytes),
+            Kind::Blob => match token.kind {
+                Tok::Text => base64(&token.content).map(Scalar::Bytes),
                 _ => None,
             },
-            Kind::Enum(at) => match &token.kind {
-                Tok::Text(name) => Some(match self.schema.enums[at].number(name) {
+            Kind::Enum(at) => match token.kind {
+                Tok::Text => Some(match self.schema.enums[at].number(&token.content) {
                     Some(number) => Scalar::Varint(i64::from(number) as u64),
                     None => Scalar::Unknown,
                 }),
@@ -191,10 +196,10 @@ impl Reader<'_> {
 
 /// Returns the text of a number, which may be a JSON number or a quoted string.
 fn digits<'a>(token: &'a Token<'_>) -> Option<&'a [u8]> {
-    match &token.kind {
+    match token.kind {
         Tok::Number => Some(token.raw),
-        Tok::Text(text) => {
-            let text = text.as_bytes();
+        Tok::Text => {
+            let text = token.content.as_bytes();
             (number::scan(text) == Some(text.len())).then_some(text)
         }
         _ => None,
@@ -218,15 +223,18 @@ fn base64(text: &str) -> Option<Vec<u8>> {
         GeneralPurpose::new(&base64::alphabet::STANDARD, LAX),
         GeneralPurpose::new(&base64::alphabet::URL_SAFE, LAX),
     ];
-    let url = text.contains(['-', '_']);
+    let url = memchr2(b'-', b'_', text.as_bytes()).is_some();
     let padded = text.len().is_multiple_of(4);
-    let kept: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
+    let kept = match memchr2(b'\r', b'\n', text.as_bytes()) {
+        Some(_) => Cow::Owned(text.replace(['\r', '\n'], "")),
+        None => Cow::Borrowed(text),
+    };
     if padded {
-        return PADDED[usize::from(url)].decode(kept).ok();
+        return PADDED[usize::from(url)].decode(&*kept).ok();
     }
     let config = LAX.with_decode_padding_mode(base64::engine::DecodePaddingMode::RequireNone);
     let alphabet = if url { &base64::alphabet::URL_SAFE } else { &base64::alphabet::STANDARD };
-    GeneralPurpose::new(alphabet, config).decode(kept).ok()
+    GeneralPurpose::new(alphabet, config).decode(&*kept).ok()
 }
 
 fn varint_field(number: u32, value: u64, out: &mut Vec<u8>) {
@@ -281,6 +289,24 @@ mod tests {
         let got: pb::WatchCreateRequest =
             read(r#"{"filters":["NODELETE","NOPE",0]}"#).expect("good");
         assert_eq!(got.filters, [1, 0]);
+    }
+
+    #[test]
+    fn fields_are_encoded_in_the_order_of_their_numbers() {
+        let schema = Schema::of_the_api();
+        let at = schema.place("etcdserverpb.PutRequest").expect("is there");
+        let want = pb::PutRequest {
+            key: "a".into(),
+            value: "foobar".into(),
+            lease: 7,
+            ..Default::default()
+        };
+        for text in [
+            r#"{"key":"YQ==","value":"Zm9vYmFy","lease":7}"#,
+            r#"{"lease":7,"x":1,"value":"Zm9v\r\nYmFy\r\n","prev_kv":false,"k\u0065y":"YQ"}"#,
+        ] {
+            assert_eq!(to_wire(&schema, at, text.as_bytes()), Ok(want.encode_to_vec()), "{text}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::json::text::quoted_byte;
+use crate::json::text::{plain_len, quoted_byte};
 
 /// The maximum nesting depth, the same as in Go's JSON decoder.
 const MAX_DEPTH: usize = 10_000;
@@ -58,7 +58,12 @@ impl Values {
         }
         while let Some(c) = self.buffer.get(self.looked).copied() {
             match self.scanner.step(c) {
-                Ok(Step::Goes) => self.looked += 1,
+                Ok(Step::Goes) => {
+                    self.looked += 1;
+                    if matches!(self.scanner.state, State::Text) {
+                        self.looked += plain_len(&self.buffer[self.looked..]);
+                    }
+                }
                 // A number's end is detected only at the next byte, which is not part of the value.
                 Ok(Step::EndedBefore) => return Ok(Some(self.take())),
                 Ok(Step::EndsHere) => {
@@ -360,8 +365,10 @@ mod tests {
             ("1ex", "invalid character 'x' in exponent of numeric literal"),
             ("trux", "invalid character 'x' in literal true (expecting 'e')"),
         ] {
-            let (found, error) = all(text.as_bytes(), 1);
-            assert_eq!((found, error.as_deref()), (vec![], Some(want)), "{text}");
+            for step in [1, text.len()] {
+                let (found, error) = all(text.as_bytes(), step);
+                assert_eq!((found, error.as_deref()), (vec![], Some(want)), "{text}");
+            }
         }
         let deep = "[".repeat(MAX_DEPTH + 1);
         assert_eq!(all(deep.as_bytes(), 4096).1.as_deref(), Some("exceeded max depth"));

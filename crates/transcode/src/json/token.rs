@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 
 use crate::json::number;
+use crate::json::text::{plain_len, quoted_byte};
 
 /// Why a JSON value is not a message of the expected type. The messages are those of Go's
 /// `protojson`, which follows `proto:` with a space or a no-break space, chosen pseudo-randomly for
@@ -37,15 +38,15 @@ impl std::fmt::Display for Position {
     }
 }
 
-/// The type of a JSON token, with the decoded value for strings, names and booleans.
-#[derive(Clone, Debug, PartialEq)]
+/// The type of a JSON token.
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Kind {
     End,
     Null,
     Bool(bool),
     Number,
-    Text(String),
-    Name(String),
+    Text,
+    Name,
     ObjectOpen,
     ObjectClose,
     ArrayOpen,
@@ -54,19 +55,21 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn is_scalar(&self) -> bool {
-        matches!(self, Kind::Null | Kind::Bool(_) | Kind::Number | Kind::Text(_))
+    fn is_scalar(self) -> bool {
+        matches!(self, Kind::Null | Kind::Bool(_) | Kind::Number | Kind::Text)
     }
 
-    fn closes(&self) -> bool {
+    fn closes(self) -> bool {
         matches!(self, Kind::ObjectClose | Kind::ArrayClose)
     }
 }
 
 /// A JSON token, with its source text and byte offset.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Token<'a> {
     pub kind: Kind,
+    /// The decoded content of a string or a name. It is empty for other tokens.
+    pub content: Cow<'a, str>,
     pub raw: &'a [u8],
     at: usize,
 }
@@ -114,11 +117,10 @@ impl<'a> Tokens<'a> {
         Position { line, column: String::from_utf8_lossy(&before[start..]).chars().count() + 1 }
     }
 
-    /// Looks at the next token without taking it.
-    pub fn peek(&mut self) -> Result<Token<'a>, ReadError> {
+    /// Returns the type of the next token without taking the token.
+    pub fn peek(&mut self) -> Result<Kind, ReadError> {
         let token = self.read()?;
-        self.peeked = Some(token.clone());
-        Ok(token)
+        Ok(self.peeked.insert(token).kind)
     }
 
     /// Takes the next token.
@@ -129,7 +131,7 @@ impl<'a> Tokens<'a> {
         loop {
             let mut token = self.parse()?;
             self.check(&mut token)?;
-            self.last = Some(token.kind.clone());
+            self.last = Some(token.kind);
             if token.kind != Kind::Comma {
                 return Ok(token);
             }
@@ -156,18 +158,17 @@ impl<'a> Tokens<'a> {
     /// object key into a `Name` token.
     fn check(&mut self, token: &mut Token<'a>) -> Result<(), ReadError> {
         let value_next = self.is_value_next();
-        let last = self.last.as_ref();
-        let after_name_or_comma = matches!(last, Some(Kind::Name(_) | Kind::Comma));
+        let last = self.last;
+        let after_name_or_comma = matches!(last, Some(Kind::Name | Kind::Comma));
         let ended = last.is_some_and(|kind| kind.is_scalar() || kind.closes());
-        let good = match &token.kind {
+        let good = match token.kind {
             Kind::End if self.open.is_empty() => true,
             Kind::End => return Err(ReadError::UnexpectedEof),
-            Kind::Text(text) if !value_next => {
+            Kind::Text if !value_next => {
                 if !matches!(last, Some(Kind::ObjectOpen | Kind::Comma)) {
                     return Err(self.unexpected(token));
                 }
-                let name = text.clone();
-                return self.name(token, name);
+                return self.name(token);
             }
             kind if kind.is_scalar() => value_next,
             Kind::ObjectOpen | Kind::ArrayOpen => {
@@ -175,17 +176,17 @@ impl<'a> Tokens<'a> {
                 value_next
             }
             Kind::ObjectClose => self.open.pop() == Some(true) && !after_name_or_comma,
-            Kind::ArrayClose => self.open.pop() == Some(false) && last != Some(&Kind::Comma),
+            Kind::ArrayClose => self.open.pop() == Some(false) && last != Some(Kind::Comma),
             _ => !self.open.is_empty() && ended,
         };
         if good { Ok(()) } else { Err(self.unexpected(token)) }
     }
 
-    fn name(&mut self, token: &mut Token<'a>, name: String) -> Result<(), ReadError> {
+    fn name(&mut self, token: &mut Token<'a>) -> Result<(), ReadError> {
         match self.whole.get(self.at) {
             None => Err(ReadError::UnexpectedEof),
             Some(b':') => {
-                token.kind = Kind::Name(name);
+                token.kind = Kind::Name;
                 self.consume(1);
                 Ok(())
             }
@@ -200,7 +201,7 @@ impl<'a> Tokens<'a> {
     fn is_value_next(&self) -> bool {
         match self.open.last() {
             None => self.last.is_none(),
-            Some(true) => matches!(self.last, Some(Kind::Name(_))),
+            Some(true) => self.last == Some(Kind::Name),
             Some(false) => matches!(self.last, Some(Kind::ArrayOpen | Kind::Comma)),
         }
     }
@@ -219,8 +220,8 @@ impl<'a> Tokens<'a> {
             b'f' if word("false") => Some((Kind::Bool(false), 5)),
             b'-' | b'0'..=b'9' => number::scan(rest).map(|len| (Kind::Number, len)),
             b'"' => {
-                let (text, len) = self.string(rest)?;
-                Some((Kind::Text(text), len))
+                let (content, len) = self.string(rest)?;
+                return Ok(Token { content, ..self.token(Kind::Text, len) });
             }
             b'{' => Some((Kind::ObjectOpen, 1)),
             b'}' => Some((Kind::ObjectClose, 1)),
@@ -241,7 +242,8 @@ impl<'a> Tokens<'a> {
     }
 
     fn token(&mut self, kind: Kind, len: usize) -> Token<'a> {
-        let token = Token { kind, raw: &self.whole[self.at..self.at + len], at: self.at };
+        let raw = &self.whole[self.at..self.at + len];
+        let token = Token { kind, content: Cow::Borrowed(""), raw, at: self.at };
         self.consume(len);
         token
     }
@@ -254,8 +256,8 @@ impl<'a> Tokens<'a> {
     }
 
     /// Decodes the quoted string at the start of `whole`. Also returns the number of bytes
-    /// consumed.
-    fn string(&self, whole: &[u8]) -> Result<(String, usize), ReadError> {
+    /// consumed. A string without escapes is not copied.
+    fn string(&self, whole: &'a [u8]) -> Result<(Cow<'a, str>, usize), ReadError> {
         let eof = || ReadError::UnexpectedEof;
         let bad = |what: &[u8]| {
             self.syntax(
@@ -265,11 +267,17 @@ impl<'a> Tokens<'a> {
         };
         let mut out = Vec::new();
         let mut at = 1;
-        loop {
-            let rest = &whole[at..];
+        let content = loop {
+            let (plain, rest) = whole[at..].split_at(plain_len(&whole[at..]));
+            at += plain.len();
             match *rest.first().ok_or_else(eof)? {
-                b'"' => break,
+                b'"' if out.is_empty() => break str::from_utf8(plain).ok().map(Cow::Borrowed),
+                b'"' => {
+                    out.extend_from_slice(plain);
+                    break String::from_utf8(out).ok().map(Cow::Owned);
+                }
                 b'\\' => {
+                    out.extend_from_slice(plain);
                     let escape = *rest.get(1).ok_or_else(eof)?;
                     at += 2;
                     match escape {
@@ -287,22 +295,15 @@ impl<'a> Tokens<'a> {
                         _ => return Err(bad(&rest[..2])),
                     }
                 }
-                c if c < b' ' => {
-                    let shown = crate::json::text::quoted_byte(c);
+                c => {
+                    let shown = quoted_byte(c);
                     return Err(
                         self.syntax(self.at, format!("invalid character {shown} in string"))
                     );
                 }
-                c => {
-                    out.push(c);
-                    at += 1;
-                }
             }
-        }
-        match String::from_utf8(out) {
-            Ok(text) => Ok((text, at + 1)),
-            Err(_) => Err(self.syntax(self.at, "invalid UTF-8 in string")),
-        }
+        };
+        Ok((content.ok_or_else(|| self.syntax(self.at, "invalid UTF-8 in string"))?, at + 1))
     }
 }
 
@@ -335,5 +336,29 @@ fn unicode(
             Ok((char::from_u32(c).unwrap_or('\u{fffd}'), 12))
         }
         _ => Err(bad(&second[..6])),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn strings_are_decoded_and_checked_with_and_without_escapes() {
+        let long = "é".repeat(40);
+        let quoted = format!(r#""{long}\/\u00e9{long}\n.""#);
+        assert_eq!(
+            Tokens::new(quoted.as_bytes()).read().expect("valid").content,
+            format!("{long}/é{long}\n.")
+        );
+        for (text, want) in [
+            (&b"\"a\xff\""[..], "invalid UTF-8 in string"),
+            (b"\"\\n\xff\"", "invalid UTF-8 in string"),
+            (b"\"a\x01\"", r"invalid character '\x01' in string"),
+            (b"\"a\\q\"", r#"invalid escape code "\\q" in string"#),
+        ] {
+            let got = Tokens::new(text).read().expect_err(want).to_string();
+            assert_eq!(got, format!("proto:\u{a0}syntax error (line 1:1): {want}"));
+        }
     }
 }
