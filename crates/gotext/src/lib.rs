@@ -18,7 +18,7 @@ pub use duration::{
 };
 pub use number::{Float, ParseError, parse_bool, parse_int, parse_uint, parse_uint32};
 pub use os_error::{io_error, os_error_text};
-pub use quote::{json_string, quote, quote_list};
+pub use quote::{hex_escape, json_string, quote, quote_list};
 pub use size::{parse_bytes, parse_size, size};
 pub use terminal::{
     escape_controls, escape_controls_in_json, escape_controls_in_key, escape_controls_in_lines,

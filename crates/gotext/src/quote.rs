@@ -6,15 +6,24 @@ use crate::printable::is_printable;
 
 /// Quotes text as Go's `%q` does: in double quotes, with Go's escapes.
 pub fn quote(text: impl AsRef<[u8]>) -> String {
-    let mut out = String::from('"');
-    for chunk in text.as_ref().utf8_chunks() {
+    let text = text.as_ref();
+    let mut out = String::with_capacity(text.len() + 2);
+    out.push('"');
+    for chunk in text.utf8_chunks() {
         chunk.valid().chars().for_each(|c| quote_char(c, &mut out));
         for byte in chunk.invalid() {
-            let _ = write!(out, "\\x{byte:02x}");
+            out.extend(hex_escape(*byte).map(char::from));
         }
     }
     out.push('"');
     out
+}
+
+/// Returns the escape `\xNN` of a byte. It is much cheaper than `write!`, so use it for whole values.
+#[inline]
+pub fn hex_escape(byte: u8) -> [u8; 4] {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    [b'\\', b'x', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]
 }
 
 pub(crate) fn quote_char(c: char, out: &mut String) {
@@ -28,10 +37,8 @@ pub(crate) fn quote_char(c: char, out: &mut String) {
         '\r' => out.push_str("\\r"),
         '\t' => out.push_str("\\t"),
         '\u{b}' => out.push_str("\\v"),
-        c if (c as u32) < 0x20 || c as u32 == 0x7f => {
-            let _ = write!(out, "\\x{:02x}", c as u32);
-        }
-        c if is_printable(c) => out.push(c),
+        c if c.is_ascii_control() => out.extend(hex_escape(c as u8).map(char::from)),
+        c if c.is_ascii() || is_printable(c) => out.push(c),
         c if (c as u32) < 0x1_0000 => {
             let _ = write!(out, "\\u{:04x}", c as u32);
         }
@@ -81,6 +88,13 @@ mod tests {
         };
         assert_eq!(quoted(false), "\"a\\\"\\\\\\n\\u0001<é\"");
         assert_eq!(quoted(true), "\"a\\\"\\\\\\n\\u0001\\u003cé\"");
+    }
+
+    #[test]
+    fn a_hex_escape_has_two_lowercase_digits() {
+        for byte in 0..=u8::MAX {
+            assert_eq!(hex_escape(byte), format!("\\x{byte:02x}").as_bytes());
+        }
     }
 
     #[test]

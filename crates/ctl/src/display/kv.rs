@@ -4,6 +4,7 @@ use std::io::Write as _;
 
 use etch_cli::Failure;
 use etch_client::{KeyValue, pb};
+use etch_gotext::hex_escape;
 use pb::response_op::Response;
 
 use prost::Message as _;
@@ -49,9 +50,7 @@ impl Display {
 
     fn bytes(&self, bytes: &[u8], out: &mut Vec<u8>) {
         if self.hex {
-            bytes.iter().for_each(|byte| {
-                let _ = write!(out, "\\x{byte:02x}");
-            });
+            out.extend(bytes.iter().copied().flat_map(hex_escape));
         } else {
             out.extend_from_slice(bytes);
         }
