@@ -9,8 +9,10 @@ use base64::engine::general_purpose::STANDARD;
 /// `"NAME_base64":"..."`.
 pub fn bytes_field(name: &str, bytes: &[u8], is_text: fn(&str) -> bool) -> String {
     match str::from_utf8(bytes) {
-        Ok(text) if is_text(text) => format!(r#""{name}":{}"#, serde_json::Value::from(text)),
-        _ => format!(r#""{name}_base64":"{}""#, STANDARD.encode(bytes)),
+        Ok(text) if is_text(text) => {
+            ["\"", name, "\":", &serde_json::to_string(text).unwrap_or_default()].concat()
+        }
+        _ => ["\"", name, "_base64\":\"", &STANDARD.encode(bytes), "\""].concat(),
     }
 }
 

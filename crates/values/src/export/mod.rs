@@ -27,9 +27,8 @@ pub struct Record {
 /// Formats the header, which is the first line of an export file.
 pub fn header(prefix: &[u8], revision: i64) -> String {
     let prefix = bytes_field("prefix", prefix, is_text);
-    ascii_line(&format!(
-        r#""format":"{FORMAT}","version":{VERSION},"revision":{revision},{prefix}"#
-    ))
+    let fields = format!(r#""format":"{FORMAT}","version":{VERSION},"revision":{revision}"#);
+    ascii(format!("{{{fields},{prefix}}}\n"))
 }
 
 /// Formats the export line for one key.
@@ -37,20 +36,22 @@ pub fn line(key: &[u8], value: &[u8], lease: i64) -> String {
     let key = bytes_field("key", key, is_text);
     let value = bytes_field("value", value, is_text);
     let lease = if lease == 0 { String::new() } else { format!(r#","lease":"{lease:016x}""#) };
-    ascii_line(&format!("{key},{value}{lease}"))
+    ascii(["{", &key, ",", &value, &lease, "}\n"].concat())
 }
 
 /// Formats the last line of an export file. A file without this line counts as truncated.
 pub fn trailer(count: u64) -> String {
-    ascii_line(&format!(r#""count":{count}"#))
+    format!("{{\"count\":{count}}}\n")
 }
 
 fn is_text(text: &str) -> bool {
-    !text.bytes().any(|byte| byte.is_ascii_control() && !b"\t\r\n".contains(&byte))
+    let is_allowed = |byte: u8| !byte.is_ascii_control() || matches!(byte, b'\t' | b'\r' | b'\n');
+    // Without an early exit, the compiler uses vector instructions.
+    text.bytes().fold(true, |all, byte| all & is_allowed(byte))
 }
 
-/// Formats a JSON object as a line with all non-ASCII characters escaped, because Windows editors
-/// and pipes may corrupt such characters.
-fn ascii_line(fields: &str) -> String {
-    format!("{{{}}}\n", escape(fields, |c| !c.is_ascii()))
+/// Escapes all non-ASCII characters in a line of JSON, because Windows editors and pipes may corrupt
+/// such characters.
+fn ascii(line: String) -> String {
+    if line.is_ascii() { line } else { escape(&line, |c| !c.is_ascii()) }
 }

@@ -17,6 +17,22 @@ fn sample() -> String {
 }
 
 #[test]
+fn lines_have_the_documented_form() {
+    let lines = [
+        header(b"p", 5),
+        line(b"a\t", "é\"".as_bytes(), 0),
+        line(b"\x7f", b"\xff", 10),
+        trailer(2),
+    ];
+    let wanted = r#"{"format":"etch-export","version":1,"revision":5,"prefix":"p"}
+{"key":"a\t","value":"\u00e9\""}
+{"key_base64":"fw==","value_base64":"/w==","lease":"000000000000000a"}
+{"count":2}
+"#;
+    assert_eq!(lines.concat(), wanted);
+}
+
+#[test]
 fn encodings_and_line_ends_do_not_change_the_keys() {
     let wanted = vec![
         Record { key: b"a".into(), value: "😀\r\n".into(), has_lease: false },
