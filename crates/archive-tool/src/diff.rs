@@ -59,7 +59,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
     let (_temporary, at) = tool.workspace()?;
     let mut replay = archive.replay(&from, &at, &mut tool.meter()).map_err(failed)?;
     let first = replay.mark().revision;
-    let old = selection.read(&tool, &replay, with_values)?;
+    let old = selection.read(&tool, &replay, with_values, |_| true)?;
     let mut history = History {
         selection: &selection,
         meter: tool.meter(),
@@ -67,21 +67,23 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         marks: Vec::new(),
     };
     replay.report_changes();
-    if !replay.advance(&to, &mut history).map_err(failed)? {
+    let has_advanced = replay.advance(&to, &mut history).map_err(failed)?;
+    if !has_advanced {
         drop(replay);
         replay = archive.replay(&to, &at, &mut tool.meter()).map_err(failed)?;
     }
     // Dropping the old meter clears its progress line from the terminal.
     history.meter = tool.meter();
     let last = replay.mark().revision;
-    let new = selection.read(&tool, &replay, with_values)?;
+    let may_differ = |key: &[u8]| !has_advanced || history.changes.contains_key(key);
+    let new = selection.read(&tool, &replay, with_values, may_differ)?;
     // Remove the temporary database before printing, because a closed pipe ends the process without
     // cleanup.
     drop((replay, _temporary));
     selection.warn_of_unmatched(&[&old, &new], "at either moment");
 
     let mut counts = [0; 3];
-    for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+    for key in old.keys().filter(|key| may_differ(key)).chain(new.keys()).collect::<BTreeSet<_>>() {
         let old = old.get(key);
         let new = new.get(key);
         let (kind, sign, verb) = match (old, new) {

@@ -79,18 +79,19 @@ impl Selection {
         }
     }
 
-    /// Reads the selected keys from a rebuilt database. If `with_values` is false, each value is
-    /// replaced by its hash to save memory.
+    /// Reads the selected keys that `is_wanted` accepts from a rebuilt database. If `with_values` is
+    /// false, each value is replaced by its hash to save memory.
     pub fn read(
         &self,
         tool: &Tool<'_>,
         replay: &Replay<'_>,
         with_values: bool,
+        is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<BTreeMap<Bytes, Version>, Failure> {
         let mut keys = BTreeMap::new();
         let mut meter = tool.meter();
         let read = offline::live_keys(&replay.database(), &mut |kv| {
-            if self.select(kv.key) {
+            if self.select(kv.key) && is_wanted(kv.key) {
                 let value =
                     if with_values { kv.value.to_vec() } else { Sha256::digest(kv.value).to_vec() };
                 keys.insert(

@@ -40,7 +40,7 @@ pub fn run(matches: &Matches) -> Result<(), Failure> {
         let (_temporary, at) = tool.workspace()?;
         let replay = tool.archive.replay(&target, &at, &mut tool.meter());
         let replay = replay.map_err(|error| tool.failed(error))?;
-        (replay.mark(), selection.read(tool, &replay, true)?)
+        (replay.mark(), selection.read(tool, &replay, true, |_| true)?)
     };
     selection.warn_of_unmatched(&[&wanted], &format!("at rev:{}", mark.revision));
     let revision = cluster.revision(since)?;
