@@ -158,7 +158,7 @@ impl LogSummary {
     /// The log cannot be read.
     pub fn read(disk: &dyn Disk, wal_dir: &Path, start: &Start) -> anyhow::Result<Self> {
         let mut summary = Self::default();
-        wal::replay(disk, wal_dir, &start.note, &mut summary)?;
+        wal::replay_valid(disk, wal_dir, &start.note, &mut summary)?;
         Ok(summary)
     }
 
