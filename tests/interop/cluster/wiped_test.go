@@ -136,3 +136,15 @@ func TestWipedMemberThatNamesOnlyItself(t *testing.T) {
 	configureFirst(c, 0)
 	refusesToServe(t, c.Members[0], "has already been bootstrapped")
 }
+
+// TestOnlyATestServerSkipsTheWait: a new single server listens for a running cluster, unless it has --unsafe-no-fsync.
+func TestOnlyATestServerSkipsTheWait(t *testing.T) {
+	t.Parallel()
+	for _, isDisposable := range []bool{false, true} {
+		s := harness.RunCluster(t, []string{"etch"}, fmt.Sprint("--unsafe-no-fsync=", isDisposable)).Members[0]
+		s.Says(t, "serving client traffic")
+		if waits := strings.Contains(s.Log.String(), "listening for members of an existing cluster"); waits == isDisposable {
+			t.Errorf("with --unsafe-no-fsync=%v, the server waits: %v\n%s", isDisposable, waits, s.Log.Tail())
+		}
+	}
+}

@@ -35,6 +35,7 @@ const LISTEN_MARGIN: Duration = Duration::from_millis(500);
 const CALLERS_MAX: usize = 16;
 
 /// Listens for a request that shows this member to be part of a running cluster. Requests get status 503 meanwhile.
+/// An empty member with `--unsafe-no-fsync` does not listen, because it is a test server, which should start at once.
 ///
 /// # Errors
 /// Such a request arrived, or the peer URL belongs to a cluster with a leader.
@@ -44,6 +45,9 @@ pub fn check_not_called(
     listeners: &[Arc<Listener>],
     log: &Logger,
 ) -> anyhow::Result<()> {
+    if us.is_empty && config.unsafe_no_fsync {
+        return Ok(());
+    }
     let Some(time) = listening_time(config) else { return Ok(()) };
     log_info!(log, "listening for members of an existing cluster before starting a new one", "timeout" => time);
     let callers = RefCell::new(Vec::new());
