@@ -17,7 +17,7 @@ use crate::log::Log;
 use crate::output::Role;
 use crate::seed::mix;
 use crate::status::{Progress, RaftStatus};
-use crate::tuning::JOB_BYTES_MAX;
+use crate::tuning::{JOB_BYTES_MAX, READ_ROUNDS_MAX};
 
 /// Raft's state machine, with the log in memory.
 pub(crate) struct Raft {
@@ -227,6 +227,20 @@ impl Raft {
         self.node.read_index(round.to_be_bytes().to_vec());
     }
 
+    /// Begins a read-index round that has no readers and sends no message. Call it on a leader just
+    /// before [`Raft::tick`], whose heartbeats carry the context of the last pending round.
+    ///
+    /// The context is the term and `now_ms`. No other round has the same context, because a tick has
+    /// a time of its own, and the id of an ordinary round is shorter.
+    pub fn begin_heartbeat_round(&mut self, now_ms: u64) {
+        if self.node.raft.pending_read_count() as u64 >= READ_ROUNDS_MAX {
+            return;
+        }
+        let before = self.node.raft.msgs.len();
+        self.node.read_index([self.term(), now_ms].map(u64::to_be_bytes).concat());
+        self.node.raft.msgs.truncate(before);
+    }
+
     /// Applies a committed change of the membership, and returns the new configuration.
     pub fn apply_change(&mut self, change: &ConfChange) -> ConfState {
         self.with_flow(|node| node.apply_conf_change(change))
@@ -311,6 +325,21 @@ impl Raft {
         mut select: impl FnMut(&Message) -> bool,
     ) -> impl Iterator<Item = Message> {
         self.node.raft.msgs.extract_if(.., move |message| select(message))
+    }
+
+    /// Takes the completed rounds of [`Raft::begin_heartbeat_round`], and returns when the last such
+    /// round of this term began. Call it before [`Raft::take_read_indexes`].
+    pub fn take_heartbeat_rounds(&mut self) -> Option<u64> {
+        let current_term = self.term().to_be_bytes();
+        let mut last_ms = None;
+        self.node.raft.read_states.retain(|state| {
+            let ([term, began_ms], []) = state.request_ctx.as_chunks::<8>() else { return true };
+            if *term == current_term {
+                last_ms = Some(u64::from_be_bytes(*began_ms));
+            }
+            false
+        });
+        last_ms
     }
 
     /// Takes the completed read-index rounds: the id, unless it is malformed, and the read index.

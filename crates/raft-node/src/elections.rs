@@ -25,6 +25,7 @@ impl<T: Caller> Node<T> {
         if self.raft.leader() == 0 && self.slow_disk.pauses_election(self.now_ms, term) {
             return;
         }
+        self.confirm_leadership_for_renewals();
         if !self.raft.is_leader() && !self.may_campaign() {
             self.raft.tick_without_election();
         } else if self.raft.tick() {

@@ -175,6 +175,9 @@ impl<T: Caller> Node<T> {
     /// Takes the read indexes that raft has confirmed, and begins the next round if reads wait. Returns the responses
     /// for other members.
     pub(crate) fn exchange_reads(&mut self) -> Vec<Message> {
+        if let Some(began_ms) = self.raft.take_heartbeat_rounds() {
+            self.reads.record_success(began_ms);
+        }
         let mut answers = Vec::new();
         loop {
             let from = self.config.id;

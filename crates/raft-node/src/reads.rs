@@ -137,6 +137,11 @@ impl<T> Reads<T> {
         self.last_success_ms
     }
 
+    /// Records that a round of this term, which began at `began_ms`, has succeeded.
+    pub fn record_success(&mut self, began_ms: u64) {
+        self.last_success_ms = self.last_success_ms.max(Some(began_ms));
+    }
+
     /// Forgets the last successful round, after a change of the term or the leader.
     pub fn forget_success(&mut self) {
         self.last_success_ms = None;
@@ -204,7 +209,7 @@ impl<T> Reads<T> {
                 continue;
             };
             self.round_trip_ms = now_ms.saturating_sub(self.rounds[at].asked_ms);
-            self.last_success_ms = Some(self.rounds[at].asked_ms);
+            self.record_success(self.rounds[at].asked_ms);
             for round in self.rounds.drain(..=at) {
                 self.confirmed.extend(round.readers.into_iter().map(|r| (index, r)));
                 round.peers.into_iter().for_each(|peer| tell(peer, index));

@@ -28,6 +28,9 @@
 //! This assumes that `w < e` for every member, and that the leader's clock runs during a pause. A
 //! successor that runs etcd drops `e` when it renews the lease itself, which can cost up to `w`.
 //!
+//! While leases exist, each periodic heartbeat is a read-index round. The window therefore stays open
+//! if the heartbeat interval plus the round trip to a majority is shorter than `w`.
+//!
 //! The window is closed while the leader has committed an entry that it has not applied. The entry
 //! could be a revocation that a follower has already acknowledged to its client. So a renewal can
 //! only miss a revocation that a successor has committed.
@@ -43,6 +46,14 @@ impl<T: Caller> Node<T> {
     /// Like [`Node::read`], for a caller that reads nothing but the deadline of this lease on the leader.
     pub fn confirm_renewal(&mut self, lease: i64, caller: T) {
         self.reads.push_renewal(lease, caller, self.now_ms + self.config.request_timeout_ms);
+    }
+
+    /// Makes the heartbeat of this tick a read-index round, if renewals may arrive. No read waits for
+    /// such a round, and an unanswered round is neither repeated nor counted as failed.
+    pub(crate) fn confirm_leadership_for_renewals(&mut self) {
+        if self.raft.is_leader() && !self.is_sole_leader() && !self.state.lessor().is_empty() {
+            self.raft.begin_heartbeat_round(self.now_ms);
+        }
     }
 
     /// Publishes the end of the renewal window. Must run before the messages of a turn leave,

@@ -78,7 +78,7 @@ func (r *roundTripTable) measureMembers(n *packetNetwork, program string) {
 	r.measure("Members | put at the leader", 1, 9, putting(leader, 256))
 	r.measure("Members | put at a follower", 1, 9, putting(follower, 256))
 	r.measure("Members | get at a follower", 1, 9, listing(follower, "key", 1))
-	// A leader of etch confirms its leadership once for renewals that follow each other closely. Most renewals are alone.
+	// Most renewals are alone, so the pause outlasts the renewal window of the previous call.
 	lease := harness.OK[*clientv3.LeaseGrantResponse](r.t)(follower.Grant(harness.Timeout(), 600)).ID
 	r.measureAfter(700*time.Millisecond, "Members | lease renewal at a follower", 0, 5, func() error {
 		_, err := follower.KeepAliveOnce(harness.Timeout(), lease)

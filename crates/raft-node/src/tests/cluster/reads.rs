@@ -1,6 +1,7 @@
 //! Linearizable reads in a cluster of three.
 
 use super::*;
+use crate::tuning::RENEWAL_WINDOW_MAX_MS;
 
 /// The next read-index round starts in the turn that completes the previous round. Otherwise the
 /// follower might not run again before the leader's next heartbeat.
@@ -91,4 +92,56 @@ fn no_lease_expires_while_renewals_wait_for_a_majority() {
     assert_eq!(lessor.renew(8, cluster.members[0].now_ms), Ok(2));
     cluster.wait(600, ALL);
     assert_eq!([8, 9].map(|id| lessor.granted_ttl(id)), [Some(2), None]);
+}
+
+impl Cluster {
+    /// Runs a tick of the leader, and returns how many heartbeats are in flight, with and without a round.
+    fn tick_leader(&mut self) -> (usize, usize) {
+        self.members[0].now_ms += 100;
+        self.turn(0);
+        assert!(self.wire.iter().all(|message| message.r#type() == MessageType::MsgHeartbeat));
+        let rounds = self.wire.iter().filter(|message| !message.context().is_empty()).count();
+        (rounds, self.wire.len() - rounds)
+    }
+
+    fn renewal_window_end_ms(&self) -> u64 {
+        self.members[0].node.view().renewal_window_end_ms()
+    }
+}
+
+/// invariant I10: the window begins when the heartbeat leaves, however late the responses come.
+#[test]
+fn answered_heartbeats_open_the_renewal_window_while_leases_exist() {
+    let mut cluster = Cluster::new();
+    cluster.wait(500, ALL);
+    assert_eq!(cluster.tick_leader(), (0, 2));
+    cluster.grant(7);
+    assert_eq!(cluster.tick_leader(), (2, 0));
+    assert_eq!(cluster.renewal_window_end_ms(), 0);
+    let end_ms = cluster.members[0].now_ms + RENEWAL_WINDOW_MAX_MS;
+    cluster.members[0].now_ms += 80;
+    cluster.exchange(ALL);
+    assert_eq!(cluster.renewal_window_end_ms(), end_ms);
+    cluster.wait(500, &[0]);
+    assert_eq!(cluster.renewal_window_end_ms(), end_ms, "no follower has answered");
+    cluster.wait(200, ALL);
+    assert!(cluster.renewal_window_end_ms() > cluster.members[0].now_ms);
+    assert_eq!(cluster.members[0].node.view().slow_reads(), 0);
+}
+
+#[test]
+fn a_read_neither_waits_for_the_round_of_a_heartbeat_nor_uses_it() {
+    let mut cluster = Cluster::new();
+    cluster.wait(500, ALL);
+    cluster.grant(7);
+    assert_eq!(cluster.tick_leader(), (2, 0));
+    let earlier = std::mem::take(&mut cluster.wire);
+    cluster.members[0].node.read(1);
+    cluster.turn(0);
+    let own = std::mem::replace(&mut cluster.wire, earlier);
+    cluster.exchange(ALL);
+    assert_eq!(cluster.outcome(0, 1), None);
+    cluster.wire = own;
+    cluster.exchange(ALL);
+    assert_eq!(cluster.outcome(0, 1), Some(Ok(())));
 }

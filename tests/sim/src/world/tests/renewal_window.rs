@@ -29,6 +29,10 @@ fn with_lease() -> (World, usize) {
     (world, leader)
 }
 
+fn read() -> Request {
+    Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() })
+}
+
 impl World {
     fn process_of(&self, member: usize) -> &Process {
         self.running(member).expect("no member stops")
@@ -66,10 +70,10 @@ impl World {
         }
     }
 
-    /// Opens the renewal window, and returns a time just before its beginning.
+    /// Begins a new renewal window with a read, and returns a time just before its beginning.
     fn open_window(&mut self, leader: usize) -> u64 {
         let began = self.now;
-        assert_eq!(self.renew(leader, LEASE), Some(TTL));
+        assert!(matches!(self.ask_for(leader, read()), Outcome::Ok(_)));
         began
     }
 
@@ -105,6 +109,13 @@ fn a_lease_that_a_replaced_leader_confirms_lives_for_its_ttl() {
 }
 
 #[test]
+fn heartbeats_keep_the_window_open() {
+    let (mut world, leader) = with_lease();
+    world.network.isolate(leader, 3);
+    assert_eq!(world.renew(leader, LEASE), Some(TTL), "no majority is asked");
+}
+
+#[test]
 fn the_window_ends_while_the_leader_is_paused() {
     let (mut world, old) = with_lease();
     let began = world.open_window(old);
@@ -116,7 +127,8 @@ fn the_window_ends_while_the_leader_is_paused() {
 #[test]
 fn a_response_that_has_waited_for_a_paused_leader_opens_no_window() {
     let (mut world, old) = with_lease();
-    let first = world.begin_renewal(old, LEASE);
+    let first = world.open(0, old, read());
+    world.arrive(first);
     world.step_until(|world| world.process_of(old).node.has_read_round());
     world.members[old].paused_until = world.now + 2 * WINDOW;
     world.run_to(world.now + WINDOW);
@@ -129,6 +141,7 @@ fn a_response_that_has_waited_for_a_paused_leader_opens_no_window() {
 fn a_round_without_a_majority_opens_no_window() {
     let (mut world, old) = with_lease();
     world.hand_over_unnoticed(old);
+    world.run_to(world.now + WINDOW + 20 * MS);
     world.begin_renewal(old, LEASE);
     world.step_until(|world| world.process_of(old).node.has_read_round());
     assert_eq!(world.renew(old, LEASE), None);
@@ -138,8 +151,7 @@ fn a_round_without_a_majority_opens_no_window() {
 fn a_round_of_an_earlier_term_opens_no_window() {
     let (mut world, old) = with_lease();
     let began = world.now;
-    let read = Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() });
-    assert!(matches!(world.ask_for((old + 1) % 3, read), Outcome::Ok(_)));
+    assert!(matches!(world.ask_for((old + 1) % 3, read()), Outcome::Ok(_)));
     let new = world.hand_over_unnoticed(old);
     world.network.isolate(new, 3);
     assert!(world.now < began + WINDOW, "the scenario is too slow");
