@@ -6,9 +6,10 @@ use etch_api::pb::raftpb;
 use raft::eraftpb::{self, MessageType};
 
 use super::message::{End, Message, Resume, hash};
+use super::window::ProposalWindow;
 use crate::comparison::digests_to_compare;
 use crate::node::Node;
-use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS, FEED_PROPOSAL_BYTES_MAX};
+use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS};
 use crate::{Caller, wire};
 
 /// A placeholder leader id for appends while no leader is known. Raft is told to forget the id
@@ -33,8 +34,7 @@ struct SourceLink {
     /// Whether a large message from the source has been partially received.
     is_receiving: bool,
     has_sent_entries: bool,
-    /// Bytes of proposals that were sent to the source and are not yet acknowledged.
-    proposed: usize,
+    window: ProposalWindow,
     /// The earliest `Arrival::undelayed_arrival_ms` among the forwarded proposals that are about to be sent.
     oldest_arrival_ms: Option<u64>,
     /// The `proposal_term` of this source's last heartbeat.
@@ -81,7 +81,12 @@ impl Follower {
     /// Whether the replica may send more proposals to its source. False without a source, and while
     /// too many bytes of proposals are unacknowledged.
     pub fn has_room(&self) -> bool {
-        self.source.as_ref().is_some_and(|source| source.proposed < FEED_PROPOSAL_BYTES_MAX)
+        self.room() > 0
+    }
+
+    /// How many more bytes of proposals the replica may send to its source.
+    pub fn room(&self) -> usize {
+        self.source.as_ref().map_or(0, |source| source.window.room())
     }
 
     /// Whether the source has reported that it cannot reach the leader. Proposals then wait in the
@@ -148,7 +153,7 @@ impl<T: Caller> Node<T> {
                 self.append(leader, term, entries)
             }
             Message::Received(bytes) => {
-                source.proposed = source.proposed.saturating_sub(bytes);
+                source.window.confirmed(self.now_ms, bytes);
                 Ok(())
             }
             Message::ReadIndex(id, index) => {
@@ -198,6 +203,7 @@ impl<T: Caller> Node<T> {
         };
         source.silent_ticks += 1;
         source.unacknowledged.ticks += 1;
+        source.window.tick(self.now_ms);
         if source.silent_ticks >= ticks_max {
             let link = source.link;
             self.end_link(link, "no news of a leader within the election timeout".into());
@@ -232,7 +238,9 @@ impl<T: Caller> Node<T> {
             MessageType::MsgPropose => {
                 let bound_to = Some(message.term).filter(|term| *term != 0);
                 let entries = wire::to_peer(message).entries;
-                source.proposed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
+                source
+                    .window
+                    .sent(self.now_ms, entries.iter().map(|entry| entry.data().len()).sum());
                 Some(Message::Propose { time_ms, bound_to, entries })
             }
             MessageType::MsgReadIndex => {
