@@ -11,9 +11,6 @@ const DEBT_FACTOR: usize = 4;
 /// The minimum and maximum number of bytes that a compaction step reads for the hash; its last value may exceed the
 /// limit. Steps get larger when the compaction lags behind writes. Writes wait during a step.
 const STEP_BYTES: (usize, usize) = (1 << 20, 16 << 20);
-/// A compaction's batch, which is the work between two pauses, ends after this many bytes of values even if it has not
-/// reached its limit of rows.
-const BATCH_BYTES: usize = 8 << 20;
 /// While this many deletes wait for a commit, a compaction does only the work needed to keep up
 /// with writes. Each delete may rewrite a leaf, and WAL syncs queue behind a large commit.
 const PENDING_DELETES_MAX: usize = 1000;
@@ -44,8 +41,8 @@ impl Work {
 pub(super) struct Pace {
     /// The units of work that the compaction must do to keep up with the writes made while it runs.
     debt: usize,
-    /// The compaction work that was done since the last pause.
-    batch: Work,
+    /// The number of stored changes that the compaction has handled since the last pause.
+    batch_rows: usize,
     /// The number of the compaction's deletes that are not yet part of a database commit.
     pub pending_deletes: usize,
     /// Whether a caller waits for the compaction, which then makes no pauses.
@@ -62,7 +59,7 @@ impl Pace {
     /// Clears the compaction's debt and its current batch. Called when compactions end or have to wait, because the
     /// debt from a wait would otherwise all be due in a few long steps.
     pub fn reset(&mut self) {
-        (self.debt, self.batch) = (0, Work::default());
+        (self.debt, self.batch_rows) = (0, 0);
     }
 
     /// Returns how much work the next compaction step may do, given `limit` rows between two pauses. Returns `None` if
@@ -72,7 +69,7 @@ impl Pace {
         // the writes before it.
         let owed = (self.debt / DEBT_FACTOR).max(self.debt.min(limit));
         let free =
-            if self.awaits_commit() { 0 } else { limit.saturating_sub(self.batch.rows).max(1) };
+            if self.awaits_commit() { 0 } else { limit.saturating_sub(self.batch_rows).max(1) };
         let bytes = (owed * UNIT_BYTES).clamp(STEP_BYTES.0, STEP_BYTES.1);
         Some(Work { rows: owed.max(free), bytes }).filter(|work| work.rows > 0)
     }
@@ -85,11 +82,10 @@ impl Pace {
     /// Records work on stored changes, and returns whether a pause follows it.
     pub fn add_to_batch(&mut self, done: Work, limit: usize) -> bool {
         self.pay(done);
-        self.batch.rows += done.rows;
-        self.batch.bytes += done.bytes;
-        let is_full = self.batch.rows >= limit || self.batch.bytes >= BATCH_BYTES;
+        self.batch_rows += done.rows;
+        let is_full = self.batch_rows >= limit;
         if is_full {
-            self.batch = Work::default();
+            self.batch_rows = 0;
         }
         self.debt < limit && (is_full && !self.is_hurried || self.awaits_commit())
     }

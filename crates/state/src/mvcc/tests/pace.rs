@@ -36,7 +36,7 @@ fn compactions_that_wait_are_done_as_one() {
 #[test]
 fn a_compaction_pauses_once_for_each_batch_and_lets_writes_in_more_often() {
     let mut world = World::new();
-    fill(&mut world, 0..3500, &[0; 5000]);
+    fill(&mut world, 0..3500, &[0; 12_000]);
     world.commit();
     world.compact_now();
     let mut steps = Vec::new();
@@ -44,5 +44,5 @@ fn a_compaction_pauses_once_for_each_batch_and_lets_writes_in_more_often() {
         steps.push(world.writer.compact_step(1000).unwrap());
     }
     assert_eq!(steps.iter().filter(|step| **step == Step::Again).count(), 3);
-    assert!(steps.len() >= 20, "{steps:?}");
+    assert!(steps.len() >= 40, "{steps:?}");
 }
