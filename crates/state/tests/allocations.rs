@@ -1,4 +1,4 @@
-//! Counts the bytes that the index and requests allocate.
+//! Counts the bytes that the index, leases, watchers and requests allocate.
 
 #[path = "../../../tests/fuzz/src/memory.rs"]
 mod memory;
@@ -12,8 +12,9 @@ use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use etch_disk::backend::{Bolt, Options};
+use etch_disk::backend::{Batch, Bolt, Options};
 use etch_disk::fs::MemDisk;
+use etch_state::lease::{Lessor, LessorConfig};
 use etch_state::mvcc::Revision;
 use etch_state::mvcc::index::{Compaction, Index};
 use etch_state::{State, StateConfig};
@@ -49,6 +50,23 @@ fn a_lease_takes_at_most_32_bytes_for_each_uncompacted_version() {
     // Each key has two versions before each compaction.
     let added = (peak(7) - peak(0)) / (2 * KEYS);
     assert!((1..=32).contains(&added), "{added} bytes");
+}
+
+/// The index is not included.
+fn a_leader_needs_at_most_220_bytes_for_a_lease_with_one_key() {
+    const LEASES: usize = 20_000;
+    let before = memory::begin();
+    let lessor = Lessor::new(LessorConfig::default());
+    for id in 1..=LEASES as i64 {
+        lessor.grant(id, 60, &mut Batch::new()).expect("the ID is new");
+        lessor.attach_key(id, format!("/services/{id:020}").as_bytes());
+    }
+    lessor.promote(0, 0);
+    while lessor.is_arming() {
+        lessor.arm_step();
+    }
+    let bytes = (memory::begin() - before) / LEASES;
+    assert!(bytes <= 220, "{bytes} bytes");
 }
 
 fn then(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
@@ -87,5 +105,6 @@ fn the_response_of_a_transaction_is_allocated_once() {
 #[test]
 fn allocations_are_bounded() {
     a_lease_takes_at_most_32_bytes_for_each_uncompacted_version();
+    a_leader_needs_at_most_220_bytes_for_a_lease_with_one_key();
     the_response_of_a_transaction_is_allocated_once();
 }

@@ -52,7 +52,7 @@ impl NetThreadState {
             subject,
         ));
         let request = request_info(call, usage, asked);
-        let has_lease = |key: &[u8]| member.lessor.lease_of(key) != 0;
+        let has_lease = |key: &[u8]| member.store.lease_of(key) != 0;
         let exists = |key: &KeyRange| member.store.usage(key).keys > 0;
         if budgets::is_release(&request, has_lease, exists) {
             return Ok(None);

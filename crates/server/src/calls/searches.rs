@@ -57,7 +57,6 @@ mod tests {
     use std::rc::Rc;
     use std::sync::Arc;
 
-    use bytes::Bytes;
     use etch_api::pb::etcdserverpb::RangeRequest;
     use etch_disk::backend::{Bolt, Options};
     use etch_disk::fs::MemDisk;
@@ -72,10 +71,7 @@ mod tests {
         fn exists(&self, _: i64) -> bool {
             false
         }
-        fn lease_of(&self, _: &[u8]) -> i64 {
-            0
-        }
-        fn attach(&mut self, _: i64, _: &Bytes) {}
+        fn attach(&mut self, _: i64, _: &[u8]) {}
         fn detach(&mut self, _: i64, _: &[u8]) {}
     }
 

@@ -227,6 +227,40 @@ fn leader(log: &mut Log) -> Member {
     leader
 }
 
+/// etcd does not attach a stored key to a lease that does not exist, and a later grant does not change that.
+#[test]
+fn a_key_whose_lease_was_missing_at_the_start_is_attached_by_its_next_put_only() {
+    let put = |log: &mut Log, key: &'static str, lease| {
+        log.push(K::Put, &pb::PutRequest { key: key.into(), lease, ..Default::default() });
+    };
+    let mut log = Log::default();
+    log.push(K::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 100 });
+    for key in ["deleted", "kept", "rewritten", "unleased"] {
+        put(&mut log, key, 7);
+    }
+    let mut member = Member::new();
+    member.follow(&log);
+    member.commit();
+    let mut batch = etch_disk::backend::Batch::new();
+    batch.delete(etch_disk::backend::Bucket::Lease, 7_i64.to_be_bytes());
+    member.backend.commit(&mut batch).unwrap();
+    member.state = State::open(member.backend.clone(), &StateConfig::default()).unwrap();
+
+    log.push(K::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 100 });
+    put(&mut log, "rewritten", 7);
+    put(&mut log, "unleased", 0);
+    let delete = pb::DeleteRangeRequest { key: "deleted".into(), ..Default::default() };
+    log.push(K::DeleteRange, &delete);
+    member.follow(&log);
+    assert_eq!(member.state.lessor().keys(7).unwrap(), ["rewritten"]);
+    assert_eq!(member.state.lessor().attached_keys(), 1);
+    log.push(K::LeaseRevoke, &pb::LeaseRevokeRequest { id: 7 });
+    member.follow(&log);
+    let store = member.state.store();
+    assert_eq!((store.current_keys(), store.lease_of(b"kept")), (2, 7));
+    assert_eq!(member.state.lessor().attached_keys(), 0);
+}
+
 #[test]
 fn i13922_everybody_who_shares_a_part_sees_the_new_content() {
     let mut log = Log::default();
@@ -245,8 +279,8 @@ fn i13922_everybody_who_shares_a_part_sees_the_new_content() {
     follower.install_from(&mut leader).unwrap();
     assert_eq!(follower.shown(), leader.shown());
     assert_eq!(
-        (lessor.exists(5), lessor.lease_of(b"key0"), lessor.granted_ttl(7)),
-        (false, 7, Some(100))
+        (lessor.exists(5), lessor.keys(7), lessor.granted_ttl(7)),
+        (false, Some(vec!["key0".into()]), Some(100))
     );
     assert_eq!((backend.size(), store.revision()), (leader.backend.size(), 7));
     assert_eq!(quota.in_use(), leader.backend.size_in_use());

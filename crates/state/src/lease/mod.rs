@@ -5,10 +5,15 @@
 //! one atomic number. Times are milliseconds of a steady clock, passed in by the caller. Applying an entry
 //! needs no time, so that all members do the same.
 //!
+//! A lease lists its keys. The way back, from a key to its lease, is in the store's index. A key can name a lease
+//! without being attached to it: as in etcd, a stored key whose lease does not exist at the start stays unattached
+//! until its next put, even if a lease with that ID is granted later.
+//!
 //! Not here: proposals and the choice of the leader (`raft-node`), deleting a revoked lease's keys (`txn` and
 //! `mvcc`, in one revision), permissions.
 
 mod deadline;
+mod keys;
 mod leader;
 mod table;
 #[cfg(test)]
@@ -74,9 +79,7 @@ pub struct Counts {
 pub struct Lessor {
     config: LessorConfig,
     table: Table,
-    /// Which lease a key is attached to. A key is here exactly if it is in the `keys` of that lease.
-    items: Mutex<HashMap<Bytes, i64>>,
-    /// The number of attached keys. While it is 0, puts skip the lookup.
+    /// The number of keys that are attached to leases.
     attached: AtomicUsize,
     /// Whether this member ends and renews leases.
     primary: AtomicBool,
@@ -107,7 +110,6 @@ impl Lessor {
         Arc::new(Self {
             config,
             table: Table::default(),
-            items: Mutex::new(HashMap::new()),
             attached: AtomicUsize::new(0),
             primary: AtomicBool::new(false),
             epoch: Epoch::default(),
@@ -132,9 +134,8 @@ impl Lessor {
             self.demote();
         }
         self.table.swap(&other.table);
-        let mut items = lock(&self.items);
-        std::mem::swap(&mut *items, &mut *lock(&other.items));
-        self.attached.store(items.len(), Ordering::Release);
+        let attached = self.attached.swap(other.attached_keys(), Ordering::AcqRel);
+        other.attached.store(attached, Ordering::Release);
     }
 
     /// Loads a value of the bucket `lease`. Keys are attached afterwards, with [`attach_key`](Self::attach_key).
@@ -188,15 +189,8 @@ impl Lessor {
         self.table.remove(id);
         self.counts.revoked.fetch_add(1, Ordering::Relaxed);
         batch.delete(Bucket::Lease, id.to_be_bytes());
-        let keys: Vec<Bytes> = std::mem::take(&mut *lock(&lease.keys)).into_iter().collect();
-        if !keys.is_empty() {
-            let mut items = lock(&self.items);
-            for key in &keys {
-                let attached_to = items.remove(key);
-                debug_assert_eq!(attached_to, Some(id), "a revocation deletes another lease's key");
-            }
-            self.attached.store(items.len(), Ordering::Release);
-        }
+        let keys = std::mem::take(&mut *lock(&lease.keys)).into_vec();
+        self.attached.fetch_sub(keys.len(), Ordering::Release);
         Ok(keys)
     }
 
@@ -250,7 +244,7 @@ impl Lessor {
 
     /// The keys that a lease holds, in order.
     pub fn keys(&self, id: i64) -> Option<Vec<Bytes>> {
-        self.table.get(id).map(|lease| lock(&lease.keys).iter().cloned().collect())
+        self.table.get(id).map(|lease| lock(&lease.keys).to_vec())
     }
 
     /// How many keys a lease holds; 0 if there is no such lease.
@@ -299,45 +293,19 @@ impl Lessor {
         self.len() == 0
     }
 
-    /// The lease that a key is attached to, or 0.
-    pub fn lease_of(&self, key: &[u8]) -> i64 {
-        if self.attached.load(Ordering::Acquire) == 0 {
-            return 0;
-        }
-        lock(&self.items).get(key).copied().unwrap_or(0)
-    }
-
-    /// Attaches a key to a lease, and takes it off the one that it was attached to. Nothing happens if
-    /// there is no such lease.
+    /// Attaches a key to a lease, unless it is attached already or there is no such lease. The caller first detaches
+    /// the key from any other lease.
     pub fn attach_key(&self, id: i64, key: &[u8]) {
-        let Some(lease) = self.table.get(id) else { return };
-        let mut items = lock(&self.items);
-        match items.get_mut(key) {
-            Some(current) if *current == id => return,
-            Some(current) => {
-                let other = self.table.get(*current);
-                let was_listed = other.is_some_and(|other| lock(&other.keys).remove(key));
-                debug_assert!(was_listed, "an attached key would outlive its lease");
-            }
-            None => {}
+        if self.table.get(id).is_some_and(|lease| lock(&lease.keys).insert(key)) {
+            self.attached.fetch_add(1, Ordering::Release);
         }
-        // Copy the key, which would otherwise keep a larger buffer alive.
-        let key = Bytes::copy_from_slice(key);
-        lock(&lease.keys).insert(key.clone());
-        items.insert(key, id);
-        self.attached.store(items.len(), Ordering::Release);
     }
 
-    /// Detaches a key from a lease.
+    /// Detaches a key from a lease, if it is attached to that lease.
     pub fn detach_key(&self, id: i64, key: &[u8]) {
-        let mut items = lock(&self.items);
-        let was_attached = items.get(key) == Some(&id);
-        if was_attached {
-            items.remove(key);
-            self.attached.store(items.len(), Ordering::Release);
+        if self.table.get(id).is_some_and(|lease| lock(&lease.keys).remove(key)) {
+            self.attached.fetch_sub(1, Ordering::Release);
         }
-        let was_listed = self.table.get(id).is_some_and(|lease| lock(&lease.keys).remove(key));
-        debug_assert_eq!(was_attached, was_listed, "a key and its lease disagree");
     }
 }
 
@@ -346,11 +314,7 @@ impl LeaseHook for &Lessor {
         Lessor::exists(self, lease)
     }
 
-    fn lease_of(&self, key: &[u8]) -> i64 {
-        Lessor::lease_of(self, key)
-    }
-
-    fn attach(&mut self, lease: i64, key: &Bytes) {
+    fn attach(&mut self, lease: i64, key: &[u8]) {
         self.attach_key(lease, key);
     }
 

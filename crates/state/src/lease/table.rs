@@ -1,13 +1,12 @@
 //! The table of leases, in shards, so that threads that renew different leases do not block each
 //! other.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
-use bytes::Bytes;
-
 use super::deadline::Deadline;
+use super::keys::Keys;
 use crate::row_hash::hash_row;
 use crate::sync::{
     AtomicI64, AtomicU32, AtomicU64, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard,
@@ -31,7 +30,7 @@ pub(super) struct Lease {
     /// Checkpoints of less than the TTL that are proposed but not applied yet.
     pub pending_checkpoints: AtomicU32,
     pub deadline: Deadline,
-    pub keys: Mutex<BTreeSet<Bytes>>,
+    pub keys: Mutex<Keys>,
 }
 
 impl Lease {

@@ -60,12 +60,10 @@ fn i12535_negative_and_huge_ids_survive_the_disk() {
     for id in [-1_i64, i64::MAX, i64::MIN, 5] {
         let row = batch.last(Bucket::Lease, &id.to_be_bytes()).unwrap().unwrap();
         second.load(row).unwrap();
-        second.attach_key(id, b"k");
-        assert_eq!(second.lease_of(b"k"), id);
+        second.attach_key(id, id.to_string().as_bytes());
+        assert_eq!(keys(&second, id), [id.to_string()]);
         assert_eq!(second.granted_ttl(id), Some(60));
     }
-    assert_eq!(keys(&second, 5), ["k"]);
-    assert!(keys(&second, -1).is_empty(), "a key is attached to one lease");
     second.promote(0, 0);
     assert_eq!(second.time_to_live(5, 0), Some(6), "the checkpoint was kept");
     assert_eq!(second.time_to_live(-1, 0), Some(59));
@@ -77,7 +75,7 @@ fn revoking_names_the_keys_in_order_and_takes_the_row_out() {
     let lessor = lessor();
     grant(&lessor, 9, 60);
     grant(&lessor, 3, 60);
-    for key in ["c", "a", "b", "d"] {
+    for key in ["c", "c", "a", "b", "a"] {
         lessor.attach_key(9, key.as_bytes());
     }
     lessor.attach_key(3, b"d");
@@ -86,7 +84,7 @@ fn revoking_names_the_keys_in_order_and_takes_the_row_out() {
     let mut batch = Batch::new();
     assert_eq!(lessor.revoke(9, &mut batch).unwrap(), ["a", "c"]);
     assert_eq!(batch.last(Bucket::Lease, &9_i64.to_be_bytes()), Some(None));
-    assert_eq!((lessor.lease_of(b"a"), lessor.lease_of(b"d")), (0, 3));
+    assert_eq!((keys(&lessor, 3), lessor.attached_keys()), (vec!["d".into()], 1));
     assert_eq!(lessor.revoke(9, &mut batch), Err(Error::LeaseNotFound));
     assert!(!lessor.exists(9));
 }
@@ -330,9 +328,10 @@ fn the_leases_of_a_snapshot_take_the_place_of_these() {
         grant(&other, id, 10);
     }
     other.attach_key(2, b"l");
+    other.attach_key(3, b"m");
     lessor.replace(&other);
     assert!(lessor.len() == 4 && !lessor.exists(1) && !lessor.is_primary());
-    assert_eq!((lessor.lease_of(b"k"), lessor.lease_of(b"l")), (0, 2));
+    assert_eq!((keys(&lessor, 2), lessor.attached_keys()), (vec!["l".into()], 2));
     grant(&lessor, 1, 10);
     assert_eq!(lessor.leases(0), [2, 3, 4, 5, 1], "later grants have higher numbers");
 }
@@ -379,21 +378,18 @@ fn at_random_no_lease_ends_early_and_none_is_forgotten() {
                 }
                 4 => {
                     lessor.attach_key(id, key.as_bytes());
-                    if model.contains_key(&id) {
-                        for known in model.values_mut() {
-                            known.keys.remove(&key);
-                        }
-                        model.get_mut(&id).unwrap().keys.insert(key);
+                    if let Some(known) = model.get_mut(&id) {
+                        known.keys.insert(key);
                     }
                 }
                 5 => {
-                    let attached = lessor.lease_of(key.as_bytes());
-                    let known = model.iter().find(|(_, known)| known.keys.contains(&key));
-                    assert_eq!(attached, known.map_or(0, |(&id, _)| id));
-                    if let Some(known) = model.get_mut(&attached) {
+                    lessor.detach_key(id, key.as_bytes());
+                    if let Some(known) = model.get_mut(&id) {
                         known.keys.remove(&key);
-                        lessor.detach_key(attached, key.as_bytes());
+                        assert_eq!(lessor.key_count(id), known.keys.len());
                     }
+                    let attached: usize = model.values().map(|known| known.keys.len()).sum();
+                    assert_eq!(lessor.attached_keys(), attached);
                 }
                 6..=8 => match (lessor.renew(id, now), model.get_mut(&id)) {
                     (Ok(ttl), Some(known)) => {

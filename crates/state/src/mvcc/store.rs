@@ -127,6 +127,11 @@ impl Store {
         drop(trimmed);
     }
 
+    /// The lease that a key's newest version names; 0 if it names none, or if the key does not exist.
+    pub fn lease_of(&self, key: &[u8]) -> i64 {
+        self.index().get(key, i64::MAX).map_or(0, |version| version.lease)
+    }
+
     /// The size of a key's newest stored version; 0 if the key does not exist.
     pub(crate) fn stored_size(&self, key: &[u8]) -> u64 {
         self.index().get(key, i64::MAX).map_or(0, |version| version.size.into())

@@ -22,11 +22,8 @@ impl LeaseHook for Leases {
     fn exists(&self, lease: i64) -> bool {
         self.granted.contains(&lease)
     }
-    fn lease_of(&self, key: &[u8]) -> i64 {
-        self.keys.get(key).copied().unwrap_or(0)
-    }
-    fn attach(&mut self, lease: i64, key: &Bytes) {
-        assert_eq!(self.keys.insert(key.to_vec(), lease), None);
+    fn attach(&mut self, lease: i64, key: &[u8]) {
+        assert!(self.keys.insert(key.to_vec(), lease).is_none_or(|old| old == lease));
     }
     fn detach(&mut self, lease: i64, key: &[u8]) {
         assert_eq!(self.keys.remove(key), Some(lease));

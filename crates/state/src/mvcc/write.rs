@@ -28,11 +28,10 @@ use crate::work;
 pub trait LeaseHook {
     /// Whether the lease is granted.
     fn exists(&self, lease: i64) -> bool;
-    /// The lease that a key is attached to, or 0.
-    fn lease_of(&self, key: &[u8]) -> i64;
-    /// Attaches a key. `lease` is not 0.
-    fn attach(&mut self, lease: i64, key: &Bytes);
-    /// Detaches a key from `lease`, which must be the lease that [`LeaseHook::lease_of`] returned for the key.
+    /// Attaches a key, which may be attached to this lease already. `lease` is not 0.
+    fn attach(&mut self, lease: i64, key: &[u8]);
+    /// Detaches a key from the lease that its last version names. `lease` is not 0, but it may not exist or not have
+    /// the key.
     fn detach(&mut self, lease: i64, key: &[u8]);
 }
 
@@ -213,15 +212,13 @@ impl WriteBatch<'_> {
             (u32::try_from(len).expect("a request is smaller than 4 GiB"), kv.row_hash())
         });
         let encoded = self.state.arena.encode(EventKind::Put, &kv, len);
-        let key = &encoded.key;
-        let old = if put.previous.is_some() { leases.lease_of(key) } else { 0 };
-        if old != lease {
-            if old != 0 {
-                leases.detach(old, key);
-            }
-            if lease != 0 {
-                leases.attach(lease, key);
-            }
+        let old = put.previous.map_or(0, |previous| previous.lease);
+        if old != 0 && old != lease {
+            leases.detach(old, key);
+        }
+        // Even if the last version names the same lease, that lease may have been granted after the version was loaded.
+        if lease != 0 {
+            leases.attach(lease, key);
         }
         self.state.pending.put(Bucket::Key, at.encode(), encoded.kv());
         let stats = self.store.stats();
@@ -266,9 +263,8 @@ impl WriteBatch<'_> {
         let at = self.next();
         let Some(previous) = self.index.write().delete(key, at) else { return false };
         let (encoded, stored) = self.state.arena.encode_tombstone(key, at.main);
-        let lease = leases.lease_of(&encoded.key);
-        if lease != 0 {
-            leases.detach(lease, &encoded.key);
+        if previous.lease != 0 {
+            leases.detach(previous.lease, key);
         }
         self.state.pending.put(Bucket::Key, at.encode_tombstone(), stored);
         self.event(at, encoded, Some(previous));
