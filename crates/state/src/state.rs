@@ -104,14 +104,14 @@ impl Content {
         if let Some(why) = members.version().and_then(too_new) {
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
-        let mut keys = mvcc::Content::new(snapshot.clone(), rows)?;
+        let keys = mvcc::Content::new(snapshot.clone(), rows)?;
         Ok(Self {
             index: number(snapshot, CONSISTENT_INDEX)?,
             term: number(snapshot, TERM)?,
             members: members.with_last_raise(LastRaise::read(snapshot, keys.revision())?),
             alarms: Alarms::load(snapshot)?,
             auth: View::load(snapshot)?,
-            lessor: load_leases(snapshot, config, &keys.take_attachments())?,
+            lessor: load_leases(snapshot, config, &keys)?,
             keys,
         })
     }
@@ -463,7 +463,7 @@ impl State {
 fn load_leases(
     snapshot: &Snapshot,
     config: &StateConfig,
-    attached: &[(Bytes, i64)],
+    keys: &mvcc::Content,
 ) -> io::Result<Arc<Lessor>> {
     let lessor = Lessor::new(config.leases.clone());
     let mut rows = snapshot.cursor(Bucket::Lease)?;
@@ -473,8 +473,6 @@ fn load_leases(
         }
         lessor.load(value).map_err(|e| damaged(format!("a lease's row: {e}")))?;
     }
-    for (key, lease) in attached {
-        lessor.attach_key(*lease, key);
-    }
+    keys.for_each_leased(|key, lease| lessor.attach_key(lease, key));
     Ok(lessor)
 }

@@ -102,7 +102,7 @@ mod tests {
     fn small_requests_are_served_between_the_steps_of_lists() {
         let disk = Arc::new(MemDisk::new());
         let backend = Bolt::open(disk, Path::new("/db"), Options::default()).unwrap();
-        let (store, mut writer, _) = Store::open(backend).unwrap();
+        let (store, mut writer) = Store::open(backend).unwrap();
         put(&mut writer, 1..10_001);
         let arrived = Rc::new(Notify::new());
         let served = Rc::new(Cell::new(0));

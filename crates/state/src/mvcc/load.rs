@@ -1,7 +1,7 @@
 //! Opens the store: builds the index with one scan of the bucket `key`, and continues an
 //! interrupted compaction.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,13 +23,6 @@ use super::write::{State, Writer};
 pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 /// Meta key: the revision of the last compaction that is complete.
 pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
-
-/// Data that is found while the store is opened, and that the caller needs to restore the leases.
-#[derive(Debug)]
-pub struct Loaded {
-    /// Keys and the leases that they are attached to, in the order of keys. A lease may be gone by now.
-    pub attachments: Vec<(Bytes, i64)>,
-}
 
 /// The compaction revisions in the bucket `meta`.
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +60,6 @@ impl CompactionMarks {
 pub(crate) struct Content {
     index: Index,
     revision: i64,
-    attachments: Vec<(Bytes, i64)>,
     marks: CompactionMarks,
     unknown: BTreeMap<Revision, Bytes>,
 }
@@ -76,7 +68,6 @@ pub(crate) struct Content {
 #[derive(Default)]
 pub(crate) struct Rows {
     builder: Builder,
-    leases: HashMap<Bytes, i64>,
     /// The main revision of the last row.
     last: i64,
     /// The puts whose values are damaged: the file gives only their keys.
@@ -113,7 +104,6 @@ impl Rows {
         if is_unknown {
             self.unknown.insert(revision, Bytes::copy_from_slice(kv.key));
         }
-        note_lease(&mut self.leases, &kv, tombstone);
         let created = kv.created;
         let version = kv.version;
         let size = value.len() as u32;
@@ -132,16 +122,8 @@ impl Content {
         if let Some(error) = rows.damage {
             return Err(error);
         }
-        let mut attachments: Vec<(Bytes, i64)> = rows.leases.into_iter().collect();
-        attachments.sort_unstable();
         let revision = marks.newest(rows.last.max(1));
-        Ok(Self {
-            index: rows.builder.finish(),
-            revision,
-            attachments,
-            unknown: rows.unknown,
-            marks,
-        })
+        Ok(Self { index: rows.builder.finish(), revision, unknown: rows.unknown, marks })
     }
 
     /// The last revision.
@@ -149,9 +131,9 @@ impl Content {
         self.revision
     }
 
-    /// Takes the list of keys with the leases that they are attached to; see [`Loaded::attachments`].
-    pub fn take_attachments(&mut self) -> Vec<(Bytes, i64)> {
-        std::mem::take(&mut self.attachments)
+    /// Visits each live key that names a lease, in key order. The lease may not exist.
+    pub fn for_each_leased(&self, visit: impl FnMut(&[u8], i64)) {
+        self.index.for_each_leased(visit);
     }
 
     fn state(&self) -> State {
@@ -164,20 +146,6 @@ impl Content {
             jobs: unfinished.then(|| Job::resumed(compacted)).into_iter().collect(),
             ..State::default()
         }
-    }
-}
-
-/// Keeps the lease of each key's last version. Few keys have one.
-fn note_lease(leases: &mut HashMap<Bytes, i64>, kv: &KeyValue<'_>, tombstone: bool) {
-    if kv.lease != 0 && !tombstone {
-        match leases.get_mut(kv.key) {
-            Some(lease) => *lease = kv.lease,
-            None => {
-                leases.insert(Bytes::copy_from_slice(kv.key), kv.lease);
-            }
-        }
-    } else if !leases.is_empty() {
-        leases.remove(kv.key);
     }
 }
 
@@ -194,11 +162,9 @@ pub(crate) fn stored_revision(snapshot: &Snapshot, last: i64) -> io::Result<i64>
 
 impl Store {
     /// Opens the store over a backend.
-    pub fn open(backend: Arc<dyn Backend>) -> io::Result<(Arc<Self>, Writer, Loaded)> {
-        let mut content = Content::new(backend.snapshot(), Rows::scan(&backend.snapshot())?)?;
-        let attachments = content.take_attachments();
-        let (store, writer) = Self::over(backend, content);
-        Ok((store, writer, Loaded { attachments }))
+    pub fn open(backend: Arc<dyn Backend>) -> io::Result<(Arc<Self>, Writer)> {
+        let content = Content::new(backend.snapshot(), Rows::scan(&backend.snapshot())?)?;
+        Ok(Self::over(backend, content))
     }
 
     /// The store over a backend whose content was read.

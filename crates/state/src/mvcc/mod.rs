@@ -43,7 +43,6 @@ pub use event::{Event, EventFilter, EventKind};
 pub use hash::HashKv;
 pub use history::{Budget, History};
 pub use index::{Group, Usage};
-pub use load::Loaded;
 pub use read::{IsCanceled, ReadError};
 pub use reply::RangeReply;
 pub use revision::Revision;

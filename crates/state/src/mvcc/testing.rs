@@ -61,8 +61,8 @@ fn open_bolt(disk: &Arc<MemDisk>) -> Arc<dyn Backend> {
 impl World {
     pub fn new() -> Self {
         let disk = Arc::new(MemDisk::new());
-        let (store, writer, loaded) = Store::open(open_bolt(&disk)).expect("an empty store opens");
-        assert!(loaded.attachments.is_empty() && !writer.is_compacting());
+        let (store, writer) = Store::open(open_bolt(&disk)).expect("an empty store opens");
+        assert!(!writer.is_compacting());
         Self { disk, store, writer, leases: Leases::default() }
     }
 
@@ -89,13 +89,16 @@ impl World {
         }
     }
 
-    /// Stops as if the process were killed: what was not committed is gone.
+    /// Stops as if the process were killed: what was not committed is gone. Returns the keys that name a lease.
     pub fn reopen(&mut self) -> io::Result<Vec<(Bytes, i64)>> {
         // Drop the old store first, to release its lock on the file.
-        let (store, writer, _) = Store::open(open_bolt(&Arc::new(MemDisk::new())))?;
+        let (store, writer) = Store::open(open_bolt(&Arc::new(MemDisk::new())))?;
         (self.store, self.writer) = (store, writer);
-        let (store, writer, loaded) = Store::open(open_bolt(&self.disk))?;
+        let (store, writer) = Store::open(open_bolt(&self.disk))?;
         (self.store, self.writer) = (store, writer);
-        Ok(loaded.attachments)
+        let mut leased = Vec::new();
+        let add = |key: &[u8], lease| leased.push((Bytes::copy_from_slice(key), lease));
+        self.store.index().for_each_leased(add);
+        Ok(leased)
     }
 }

@@ -125,6 +125,17 @@ impl Index {
         })
     }
 
+    /// Visits each live key whose latest version names a lease, with the lease's ID. The visit has no budget, so it is
+    /// meant for an index that is not shared yet.
+    pub fn for_each_leased(&self, mut visit: impl FnMut(&[u8], i64)) {
+        self.pass(&Span { start: b"", end: End::Never }, None, usize::MAX, |leaf, i, record| {
+            if let Some(version) = record.alive(&self.overflow).filter(|v| v.lease != 0) {
+                visit(&leaf.keys.key(i), version.lease);
+            }
+            ControlFlow::Continue(())
+        });
+    }
+
     /// How many keys of a span are alive now.
     fn live_in(&self, span: &Span<'_>) -> u64 {
         let below = |key: &[u8]| if key.is_empty() { 0 } else { self.tree.live_below(key) };
