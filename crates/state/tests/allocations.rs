@@ -10,13 +10,14 @@ use bytes::Bytes;
 use etch_api::internal::{RequestKind, encode_entry};
 use etch_api::pb::etcdserverpb::request_op::Request;
 use etch_api::pb::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
 use etch_disk::backend::{Batch, Bolt, Options};
 use etch_disk::fs::MemDisk;
 use etch_state::lease::{Lessor, LessorConfig};
 use etch_state::mvcc::Revision;
 use etch_state::mvcc::index::{Compaction, Index};
+use etch_state::watch::{Doorbell, StreamConfig, StreamState, Wake};
 use etch_state::{State, StateConfig};
 use prost::Message as _;
 
@@ -69,6 +70,33 @@ fn a_leader_needs_at_most_220_bytes_for_a_lease_with_one_key() {
     assert!(bytes <= 220, "{bytes} bytes");
 }
 
+fn empty_state() -> State {
+    let file = Bolt::open(Arc::new(MemDisk::new()), Path::new("/db"), Options::default());
+    State::open(file.expect("a file"), &StateConfig::default()).expect("a state")
+}
+
+struct NoThread;
+
+impl Wake for NoThread {
+    fn wake(&self) {}
+}
+
+fn a_watcher_of_its_own_key_takes_at_most_500_bytes_and_keeps_no_read_buffer() {
+    const WATCHERS: usize = 1 << 14;
+    let state = empty_state();
+    let (store, doorbell) = (state.store().as_ref(), Doorbell::new(Arc::new(NoThread)));
+    let mut stream = StreamState::new(state.hub(), &doorbell, 0, 0, StreamConfig::default());
+    let before = memory::begin();
+    for n in 0..WATCHERS {
+        let buffer = Bytes::from(format!("/services/{n:020}{:1000}", ""));
+        let request = WatchCreateRequest { key: buffer.slice(..30), ..Default::default() };
+        stream.create(&request, Ok(()), store).expect("the request is valid");
+        stream.poll(store, 1 << 20, &mut Vec::new()).expect("no history is read");
+    }
+    let bytes = (memory::begin() - before) / WATCHERS;
+    assert!(bytes <= 500, "{bytes} bytes");
+}
+
 fn then(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
     let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
     TxnRequest { success, ..TxnRequest::default() }
@@ -84,8 +112,7 @@ fn apply(state: &mut State, request: &TxnRequest) -> usize {
 
 fn the_response_of_a_transaction_is_allocated_once() {
     const BYTES: usize = 10_000_000;
-    let file = Bolt::open(Arc::new(MemDisk::new()), Path::new("/db"), Options::default());
-    let mut state = State::open(file.expect("a file"), &StateConfig::default()).expect("a state");
+    let mut state = empty_state();
     let put = |key: u8| {
         let (key, value) = (vec![key].into(), vec![0; BYTES / 100].into());
         Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
@@ -106,5 +133,6 @@ fn the_response_of_a_transaction_is_allocated_once() {
 fn allocations_are_bounded() {
     a_lease_takes_at_most_32_bytes_for_each_uncompacted_version();
     a_leader_needs_at_most_220_bytes_for_a_lease_with_one_key();
+    a_watcher_of_its_own_key_takes_at_most_500_bytes_and_keeps_no_read_buffer();
     the_response_of_a_transaction_is_allocated_once();
 }

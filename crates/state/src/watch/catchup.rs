@@ -175,7 +175,7 @@ impl StreamState {
         });
         match step {
             Ok(Step::Synced) => self.add_synced(at, subscription),
-            _ => self.release(subscription),
+            _ => self.release(subscription, at),
         }
         step
     }

@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use etch_api::KeyRange;
+use smallvec::SmallVec;
 
+use super::hub::Subscribed;
 use super::message::{EventBatch, OutMessage, fragments};
 use super::queue::recycle;
 use super::stream::{Shape, StreamState, Subscription, Watcher};
@@ -139,30 +141,25 @@ impl StreamState {
     /// Returns the number of this stream's subscription to `range`. If there is none, creates one and registers it with
     /// the hub.
     pub(super) fn subscribe(&mut self, range: &KeyRange) -> u32 {
-        if let Some(&at) = self.by_range.get(range) {
-            return at;
+        let vacant = self.subscriptions.vacant_key() as u32;
+        match self.hub.subscribe(self.slot, vacant, range) {
+            Subscribed::Already(at) => at,
+            Subscribed::Since(since) => {
+                let (members, events) = (SmallVec::new(), Vec::new());
+                self.subscriptions.insert(Subscription { since, members, count: 0, events });
+                vacant
+            }
         }
-        let at = self.subscriptions.vacant_key() as u32;
-        self.subscriptions.insert(Subscription {
-            range: range.clone(),
-            since: self.hub.subscribe(self.slot, at, range),
-            members: Vec::new(),
-            count: 0,
-            events: Vec::new(),
-        });
-        self.by_range.insert(range.clone(), at);
-        at
     }
 
-    /// Drops an unused subscription.
-    pub(super) fn release(&mut self, at: u32) {
+    /// Drops a subscription if it is unused. `watcher` is any watcher of the subscription's range.
+    pub(super) fn release(&mut self, at: u32, watcher: u32) {
         if self.subscriptions.get(at as usize).is_none_or(|s| s.count > 0) {
             return;
         }
         let subscription = self.subscriptions.remove(at as usize);
         debug_assert!(subscription.members.is_empty(), "a watcher would lose its subscription");
-        self.hub.unsubscribe(self.slot, std::iter::once((at, &subscription.range)));
-        self.by_range.remove(&subscription.range);
+        self.hub.unsubscribe(self.slot, std::iter::once((at, &self.watcher(watcher).range)));
     }
 
     /// Adds a watcher to a subscription, which makes it synced.
@@ -174,7 +171,7 @@ impl StreamState {
         let group = match joined.members.iter().position(|(other, _)| *other == shape) {
             Some(group) => group,
             None => {
-                joined.members.push((shape, Vec::new()));
+                joined.members.push((shape, SmallVec::new()));
                 joined.members.len() - 1
             }
         };
@@ -200,7 +197,7 @@ impl StreamState {
         if let Some(moved) = moved {
             self.watcher_mut(moved).synced = Some((subscription, place));
         }
-        self.release(subscription);
+        self.release(subscription, at);
     }
 
     /// Ends the subscriptions whose events were not all queued, and makes their watchers read
@@ -211,9 +208,10 @@ impl StreamState {
             // The subscription may be gone, or a newer subscription may have its number by now.
             let subscription = self.subscriptions.get_mut(gap.subscription as usize);
             let Some(subscription) = subscription.filter(|s| s.since <= gap.from) else { continue };
+            let watcher = subscription.any_member().expect("an unused subscription is dropped");
             let members = std::mem::take(&mut subscription.members);
             subscription.count = 0;
-            self.release(gap.subscription);
+            self.release(gap.subscription, watcher);
             for at in members.into_iter().flat_map(|(_, members)| members) {
                 let watcher = self.watcher_mut(at);
                 watcher.synced = None;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use etch_api::KeyRange;
 use etch_mutant::mutant;
 use slab::Slab;
+use smallvec::SmallVec;
 
 use super::catchup::Scans;
 use super::pins::Copies;
@@ -33,10 +34,21 @@ pub struct Counters {
 }
 
 /// A stream's subscription to a range.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct Subscriber {
     slot: u32,
     subscription: u32,
+}
+
+/// The subscriptions to one range, sorted by slot. A stream has at most one of them.
+type Subscribers = SmallVec<Subscriber, 2>;
+
+/// The result of [`Hub::subscribe`].
+pub(super) enum Subscribed {
+    /// The subscription is new. Events from this revision on go through the stream's queue.
+    Since(i64),
+    /// The stream already has a subscription to the range, with this number.
+    Already(u32),
 }
 
 /// A stream's state in the hub.
@@ -50,8 +62,8 @@ struct Inner {
     /// The revision up to which events were passed to the streams' queues.
     notified: i64,
     slots: Slab<Slot>,
-    keys: HashMap<Bytes, Vec<Subscriber>>,
-    ranges: RangeMap<Vec<Subscriber>>,
+    keys: HashMap<Bytes, Subscribers>,
+    ranges: RangeMap<Subscribers>,
     /// Streams with events in the current batch.
     touched: Vec<u32>,
 }
@@ -158,21 +170,22 @@ impl Hub {
         lock(&self.inner).slots.remove(slot as usize);
     }
 
-    /// Adds a range of a stream. Events from the returned revision on go through its queue.
-    pub(super) fn subscribe(&self, slot: u32, subscription: u32, range: &KeyRange) -> i64 {
+    /// Subscribes a stream to a range under the number `subscription`, unless the stream has subscribed to it already.
+    pub(super) fn subscribe(&self, slot: u32, subscription: u32, range: &KeyRange) -> Subscribed {
         let mut inner = lock(&self.inner);
-        let subscriber = Subscriber { slot, subscription };
-        inner.set_live(subscriber, true);
-        match range {
-            KeyRange::Single(key) => match inner.keys.get_mut(key) {
-                Some(list) => list.push(subscriber),
-                None => {
-                    inner.keys.insert(key.clone(), vec![subscriber]);
-                }
-            },
-            range => inner.ranges.entry(range).push(subscriber),
+        let list = match range {
+            KeyRange::Single(key) => inner.keys.entry(key.clone()).or_default(),
+            range => inner.ranges.entry(range),
+        };
+        match list.binary_search_by_key(&slot, |other| other.slot) {
+            Ok(at) => Subscribed::Already(list[at].subscription),
+            Err(at) => {
+                let subscriber = Subscriber { slot, subscription };
+                list.insert(at, subscriber);
+                inner.set_live(subscriber, true);
+                Subscribed::Since(inner.notified + 1)
+            }
         }
-        inner.notified + 1
     }
 
     /// Removes subscriptions of a stream.
@@ -236,9 +249,9 @@ impl Inner {
 
     fn remove(&mut self, subscriber: Subscriber, range: &KeyRange) {
         self.set_live(subscriber, false);
-        let strip = |list: &mut Vec<Subscriber>| {
-            if let Some(at) = list.iter().position(|other| *other == subscriber) {
-                list.swap_remove(at);
+        let strip = |list: &mut Subscribers| {
+            if let Ok(at) = list.binary_search_by_key(&subscriber.slot, |other| other.slot) {
+                list.remove(at);
             }
             list.is_empty()
         };

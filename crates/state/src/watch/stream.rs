@@ -1,7 +1,7 @@
 //! One gRPC watch stream: its watchers, the client's requests, and the order of responses. Owned by
 //! the network thread of its connection. Not here: progress notifications (`progress`).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,6 +12,7 @@ use etch_api::pb::etcdserverpb::watch_create_request::FilterType;
 use etch_api::{Error, KeyRange, Status};
 use etch_mutant::mutant;
 use slab::Slab;
+use smallvec::SmallVec;
 
 use super::hub::Hub;
 use super::progress::{Periodic, Progress};
@@ -101,15 +102,24 @@ pub(super) struct Watcher {
 }
 
 /// A key range that this stream has registered with the hub, and the watchers that get live events through it.
+///
+/// The range is that of its watchers. A subscription is without watchers only between `subscribe` and the following
+/// `add_synced` or `release`.
 pub(super) struct Subscription {
-    pub range: KeyRange,
     /// The hub sends events from this revision on.
     pub since: i64,
     /// The watchers of this subscription, grouped by their filters and options.
-    pub members: Vec<(Shape, Vec<u32>)>,
+    pub members: SmallVec<(Shape, SmallVec<u32, 4>), 1>,
     pub count: usize,
     /// Events taken from the queue and not yet made into messages.
     pub events: Vec<Arc<Event>>,
+}
+
+impl Subscription {
+    /// The number of any of its watchers.
+    pub(super) fn any_member(&self) -> Option<u32> {
+        self.members.first().map(|(_, members)| members[0])
+    }
 }
 
 /// All watchers of one gRPC stream, and the messages that wait to leave on it.
@@ -129,7 +139,6 @@ pub struct StreamState {
     /// Ids of watchers that a compaction ended, until the client cancels them too.
     pub(super) ended: BTreeSet<i64>,
     pub(super) subscriptions: Slab<Subscription>,
-    pub(super) by_range: HashMap<KeyRange, u32>,
     /// Watchers that read history.
     pub(super) unsynced: VecDeque<u32>,
     /// The events taken from the queue, in reverse order so that `pop` returns the oldest.
@@ -175,7 +184,6 @@ impl StreamState {
             next_id: 0,
             ended: BTreeSet::new(),
             subscriptions: Slab::new(),
-            by_range: HashMap::new(),
             unsynced: VecDeque::new(),
             inbox: Vec::new(),
             gaps: Vec::new(),
@@ -214,9 +222,10 @@ impl StreamState {
         if let Err(error) = permission {
             return self.refuse(Status::from(error).to_string(), source);
         }
-        let zero = Bytes::from_static(b"\0");
-        let key = if request.key.is_empty() { zero } else { request.key.clone() };
-        let range = KeyRange::new(key, request.range_end.clone());
+        let key = if request.key.is_empty() { b"\0" } else { &request.key[..] };
+        // Copy the keys, which would otherwise keep the connection's read buffer alive.
+        let range =
+            KeyRange::new(Bytes::copy_from_slice(key), Bytes::copy_from_slice(&request.range_end));
         if range.is_empty() {
             return self.refuse(EMPTY_RANGE.to_owned(), source);
         }
@@ -416,7 +425,7 @@ impl StreamState {
             other => {
                 self.defer(at);
                 if let Some(subscription) = other {
-                    self.release(subscription);
+                    self.release(subscription, at);
                 }
             }
         }
@@ -456,7 +465,8 @@ impl StreamState {
 
 impl Drop for StreamState {
     fn drop(&mut self) {
-        let all = self.subscriptions.iter().map(|(at, s)| (at as u32, &s.range));
+        let all = self.subscriptions.iter();
+        let all = all.filter_map(|(at, s)| Some((at as u32, &self.watcher(s.any_member()?).range)));
         self.hub.unsubscribe(self.slot, all);
         self.hub.remove_stream(self.slot);
         for _ in 0..self.unsynced.len() {
