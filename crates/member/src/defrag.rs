@@ -1,4 +1,4 @@
-//! Defragmentation: shrinks the database file in steps, on request, on an idle member, or at the
+//! Defragmentation: shrinks the database file in steps, on request, for the `shrinker`, or at the
 //! start (`--bootstrap-defrag-threshold-megabytes`). On request, it also erases deleted rows.
 //! This module also frees a file that a snapshot has replaced.
 
@@ -33,16 +33,6 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a requested defragmentation checks whether its wait is over.
 pub const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The interval at which [`IdleShrink`] compares the bytes in use.
-const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The longest interval between two attempts to shrink a file that stays too large.
-const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// A member counts as idle while the bytes in use change by less than this.
-const IDLE_CHANGE_BYTES: u64 = 1 << 20;
-/// An idle member shrinks its file if a quarter of the file is unused, and at least this many
-/// bytes. This is twice the step by which the file grows.
-const UNUSED_BYTES_MIN: u64 = 32 << 20;
 
 /// Shrinks the file, and erases the rows that were deleted up to the latest commit. `dir` is the
 /// file's directory. While it waits for readers of those rows, it polls `may_wait`,
@@ -94,49 +84,6 @@ fn erase_all(
     Err(io::Error::new(io::ErrorKind::StorageFull, why))
 }
 
-/// Shrinks the file of a member that has too few commits to do so.
-pub(crate) struct IdleShrink {
-    checked: Instant,
-    interval: Duration,
-    /// The bytes in use at the last check.
-    in_use: u64,
-}
-
-impl IdleShrink {
-    pub fn new(now: Instant) -> Self {
-        Self { checked: now, interval: IDLE_INTERVAL, in_use: 0 }
-    }
-
-    /// Defragments if the member is idle and much of the file is unused, until the member becomes
-    /// busy. Returns whether it has tried. `pause` is called as in [`shrink_while`].
-    pub fn poll(
-        &mut self,
-        now: Instant,
-        backend: &Bolt,
-        pause: impl Fn(Duration) -> bool,
-    ) -> io::Result<bool> {
-        if now < self.checked + self.interval {
-            return Ok(false);
-        }
-        self.checked = now;
-        let before = std::mem::replace(&mut self.in_use, backend.size_in_use());
-        // Moving a damaged page would fail.
-        let may_shrink =
-            || backend.size_in_use().abs_diff(before) < IDLE_CHANGE_BYTES && !backend.is_damaged();
-        let file = backend.file_size()?;
-        if file.saturating_sub(self.in_use) < UNUSED_BYTES_MIN.max(file / 4) || !may_shrink() {
-            self.interval = IDLE_INTERVAL;
-            return Ok(false);
-        }
-        shrink_while(backend, |time| pause(time) && may_shrink())?;
-        // A snapshot in progress, or a large value at the end, can keep the file from shrinking.
-        let has_shrunk = backend.file_size()? + UNUSED_BYTES_MIN / 2 <= file;
-        self.interval =
-            if has_shrunk { IDLE_INTERVAL } else { IDLE_INTERVAL_MAX.min(self.interval * 2) };
-        Ok(true)
-    }
-}
-
 /// Runs steps until they stop making progress: a value of many pages at the end of the file may find no contiguous
 /// space further down, and would move back and forth for ever. Each step is followed by a pause as long as the step,
 /// since the WAL's syncs wait for those of a step.
@@ -149,7 +96,10 @@ fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
 
 /// Like [`shrink_all`], but calls `pause` between two steps. `pause` waits for at least the given
 /// time, and returns whether to continue.
-fn shrink_while(backend: &dyn Backend, pause: impl Fn(Duration) -> bool) -> io::Result<()> {
+pub(crate) fn shrink_while(
+    backend: &dyn Backend,
+    mut pause: impl FnMut(Duration) -> bool,
+) -> io::Result<()> {
     let mut smallest = backend.size();
     let mut shrunk = Instant::now();
     // Steps since the file last shrank: all of them, and those that no reader blocked.

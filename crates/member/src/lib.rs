@@ -24,6 +24,7 @@ pub mod refusal;
 mod report;
 mod scrubber;
 pub mod serving;
+mod shrinker;
 pub mod stage;
 pub mod start;
 mod start_error;

@@ -1,5 +1,5 @@
 //! The thread that scrubs the database, gives checksums to pages that have none, and shrinks the
-//! file of an idle member.
+//! file.
 
 use std::io;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use etch_os::{log_info, log_warn};
 
 use crate::Member;
 use crate::clock::unix_ms;
-use crate::defrag::IdleShrink;
 use crate::lifecycle::{Finished, Progress};
+use crate::shrinker::{Shrinker, is_space_short};
 
 /// The size of one step of scrubbing or of adding checksums. With `STEP_PAUSE`, this limits reads
 /// and writes to 8 MiB/s each.
@@ -31,7 +31,7 @@ struct Scrubber {
     /// When the last scrub of the whole database began.
     began: Option<Instant>,
     is_scrubbing: bool,
-    idle_shrink: IdleShrink,
+    shrinker: Shrinker,
 }
 
 /// Starts the thread. The first pass begins at once, since the start may have read the file from the page cache.
@@ -43,7 +43,7 @@ pub fn spawn(member: &Arc<Member>, interval: Duration) -> anyhow::Result<Finishe
         position,
         began: None,
         is_scrubbing: false,
-        idle_shrink: IdleShrink::new(Instant::now()),
+        shrinker: Shrinker::new(Instant::now(), member.backend.size()),
     };
     scrubber.publish_progress();
     member.lifecycle.spawn("scrubber", move || scrubber.run())
@@ -81,10 +81,11 @@ impl Scrubber {
     }
 
     fn shrink(&mut self) -> io::Result<bool> {
-        let Member { backend, lifecycle, .. } = &*self.member;
+        let Member { backend, lifecycle, quota, snap_dir, .. } = &*self.member;
+        let is_short = |file| is_space_short(file, quota.limit(), snap_dir);
         let pause =
             |time: Duration| !lifecycle.wait(time.max(STEP_PAUSE), Progress::is_ending).is_ending();
-        self.idle_shrink.poll(Instant::now(), backend, pause)
+        self.shrinker.poll(backend, Instant::now, is_short, pause)
     }
 
     fn scrub(&mut self) -> io::Result<bool> {

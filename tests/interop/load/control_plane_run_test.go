@@ -70,7 +70,7 @@ func (p *controlPlane) run(t *testing.T) {
 		t.Errorf("the work differs from the plan: %v pods were created, not %d", created, 2*pods)
 	}
 	p.reportDatabase(t)
-	// A compaction removes the history before the previous compaction. The third interval lets the file shrink.
+	// A compaction removes the history before the previous compaction. The third interval lets the last compaction finish.
 	p.measure(t, "Settling", func() { p.rest(t, *planeCompactionFlag*3) })
 	p.measure(t, "At rest", func() { p.rest(t, *planeRestFlag) })
 

@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"testing"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"etch.test/interop/harness"
@@ -54,21 +55,27 @@ func TestLogStaysWithinMaxWals(t *testing.T) {
 	harness.RunWithInput(t, s, "ctl get last", "", 0, "acknowledged")
 }
 
-// TestIdleMemberReturnsDiskSpace: after a compaction, the database file shrinks without another request. The older raft
-// snapshots keep no log file.
+// compactInFile compacts after a hash has committed the history to the database file.
+func compactInFile(t *testing.T, client *clientv3.Client, revision int64) {
+	harness.OK[*pb.HashResponse](t)(pb.NewMaintenanceClient(client.ActiveConnection()).Hash(harness.Timeout(), &pb.HashRequest{}))
+	harness.OK[*clientv3.CompactResponse](t)(client.Compact(harness.Timeout(), revision, clientv3.WithCompactPhysical()))
+}
+
+// TestIdleMemberReturnsDiskSpace: after a compaction, a database file near its quota shrinks without another request. The
+// older raft snapshots keep no log file.
 func TestIdleMemberReturnsDiskSpace(t *testing.T) {
 	t.Parallel()
-	s := harness.StartServer(t, "etch", "--snapshot-count=20", "--max-wals=1")
+	s := harness.StartServer(t, "etch", "--snapshot-count=20", "--max-wals=1", "--quota-backend-bytes=80000000")
 	client := harness.NewClient(t, s)
 	harness.PutMegabytes(t, client, 64)
 	var revision int64
 	for range 25 {
 		revision = harness.PutAll(t, client, "last=acknowledged")
 	}
-	harness.OK[*clientv3.CompactResponse](t)(client.Compact(harness.Timeout(), revision, clientv3.WithCompactPhysical()))
+	compactInFile(t, client, revision)
 	harness.Until(t, "the files shrink", func() error {
 		size := harness.OK[os.FileInfo](t)(os.Stat(s.Dir + "/member/snap/db")).Size()
-		if files, _ := filepath.Glob(s.Dir + "/member/wal/*.wal"); size > 8<<20 || len(files) != 1 {
+		if files, _ := filepath.Glob(s.Dir + "/member/wal/*.wal"); size > 32<<20 || len(files) != 1 {
 			return fmt.Errorf("the database has %d bytes, and the log has %d files", size, len(files))
 		}
 		return nil
@@ -77,7 +84,25 @@ func TestIdleMemberReturnsDiskSpace(t *testing.T) {
 	harness.RunWithInput(t, s, "ctl get last", "", 0, "acknowledged")
 }
 
-// TestStartDefragmentsAboveTheThreshold: etcd writes the file, because etch would shrink the file while it runs.
+// TestBusyMemberReturnsSpaceToAShortDisk: the disk has no room for a second copy of the database and the reserve.
+func TestBusyMemberReturnsSpaceToAShortDisk(t *testing.T) {
+	t.Parallel()
+	s := harness.NewServer(t, "etch", "--wal-dir="+filepath.Join(t.TempDir(), "wal"))
+	s.Wrapper, _ = harness.SmallDisk(t, s.Dir, 150)
+	s.Start(t)
+	client := harness.NewClient(t, s)
+	revision := harness.PutMegabytes(t, client, 64)
+	compactInFile(t, client, revision)
+	harness.Until(t, "the file shrinks", func() error {
+		harness.PutAll(t, client, "small=busy")
+		if size := harness.OK[*clientv3.StatusResponse](t)(client.Status(harness.Timeout(), s.OwnEndpoint())).DbSize; size > 32<<20 {
+			return fmt.Errorf("the database has %d bytes", size)
+		}
+		return nil
+	})
+}
+
+// TestStartDefragmentsAboveTheThreshold: etcd writes the file, because etch returns a free end of the file while it runs.
 func TestStartDefragmentsAboveTheThreshold(t *testing.T) {
 	t.Parallel()
 	s := harness.StartServer(t, "etcd", "--bootstrap-defrag-threshold-megabytes=4")

@@ -35,9 +35,6 @@ pub(super) struct Writer {
     pub file_len: u64,
     /// The step by which the file grows.
     pub grow: u64,
-    /// The page budget for shrinking that earlier commits left unused. It accumulates until it is
-    /// enough to move a large value from the end of the file.
-    pub saved: u64,
     /// The roots that may have readers, oldest first. Always includes all copies of the newest
     /// root.
     pub roots: VecDeque<Weak<Root>>,
@@ -244,9 +241,9 @@ impl Backend for Bolt {
         let mut writer = self.lock()?;
         mutant!(
             IndexBeforeData,
-            self.write(&mut writer, &mut batch.take(Bucket::Meta), Moves::Few)?
+            self.write(&mut writer, &mut batch.take(Bucket::Meta), Moves::None)?
         );
-        let done = self.write(&mut writer, batch, Moves::Few)?;
+        let done = self.write(&mut writer, batch, Moves::None)?;
         batch.clear();
         writer.cut_spare();
         Ok(done)

@@ -28,8 +28,8 @@ pub(super) struct BucketOps<'a> {
 /// The pages that a commit relocates in addition to writing its batch.
 #[derive(Clone, Copy)]
 pub(super) enum Moves {
-    /// A few pages from the end of the file, if much of the file is free.
-    Few,
+    /// No pages.
+    None,
     /// Up to this number of pages from the end of the file.
     Shrink(usize),
     /// Up to this number of pages without checksums.
@@ -50,14 +50,13 @@ impl Writer {
         let mut work = gather(batch)?;
         let (oldest, _) = self.readers();
         let expected = (batch.bytes() / self.page_size) as u64;
-        let shrink = if let Moves::Shrink(pages) = moves { Some(pages) } else { None };
-        self.space.begin(oldest, expected, shrink.is_some());
-        let limit = shrink.and_then(|_| self.space.move_limit());
+        let is_shrinking = matches!(moves, Moves::Shrink(_));
+        self.space.begin(oldest, expected, is_shrinking);
+        let limit = if is_shrinking { self.space.move_limit() } else { None };
         let mut moved = match moves {
             Moves::Backfill(pages) => self.plan_backfill(base, &mut work, pages as u64)?,
-            // Move nothing in a damaged file: moving a damaged node would make every commit fail.
-            Moves::Few if !base.shared.findings.is_empty() => 0,
-            _ => self.plan_moves(base, &mut work, expected, shrink)?,
+            Moves::Shrink(pages) => self.plan_moves(base, &mut work, pages as u64)?,
+            Moves::None => 0,
         };
         let mut buf = std::mem::take(&mut self.buf);
         let mut result = self.write_pages(base, &work, &mut buf);

@@ -96,10 +96,6 @@ impl Findings {
         self.0.lock().list.clone()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.0.lock().list.is_empty()
-    }
-
     /// Makes `signal` report this file's damage from now on.
     pub fn connect(&self, signal: Arc<Signal>) {
         self.change(|found| found.signal = signal);

@@ -12,54 +12,34 @@ use super::tree::{Action, Op};
 /// With at most this many free pages, only a small file is worth shrinking, and only as long as its
 /// last node fits into a free run.
 const FEW: u64 = 64;
-/// The minimum number of pages that an ordinary commit may move when it shrinks the file, however small its batch is.
-const PER_COMMIT: u64 = 8;
-/// The number of free pages at which ordinary commits start to shrink the file: 16 MiB of 4 KiB
-/// pages.
-const WORTH_IT: u64 = 4096;
 /// The minimum truncation between two steps of a defragmentation. A truncation is a file system
 /// transaction, and with online discard it stalls all syncs for tens of milliseconds.
 pub const CUT: u64 = 16 << 20;
-/// How many large nodes at the end of the file a commit may skip because they fit into no earlier
+/// How many large nodes at the end of the file a step may skip because they fit into no earlier
 /// free run.
 const PASSED_OVER: u32 = 64;
-/// An explicit step moves a node of up to this many pages even if it fits nowhere earlier, which merges
+/// A step moves a node of up to this many pages even if it fits nowhere earlier, which merges
 /// the free runs around it. A larger node would use up each step, so the pages before it move first.
 const FORCED_PAGES_MAX: u64 = 32;
 
 impl Writer {
-    /// Selects pages at the end of the file, adds their moves to `work`, and returns their number.
-    ///
-    /// `asked` is the page limit of an explicit shrink step. If it is `None`, a commit that writes
-    /// about `expected` pages moves a tenth as many, and only if a quarter of the file is free.
-    ///
-    /// An ordinary commit moves a multi-page node only if the node fits earlier in the file and
-    /// earlier commits have saved up enough budget. Otherwise every small write would move it back
-    /// and forth.
+    /// Selects about `pages` pages at the end of the file, adds their moves to `work`, and returns
+    /// their number.
     pub fn plan_moves<'a>(
-        &mut self,
+        &self,
         base: &'a Root,
         work: &mut Vec<BucketOps<'a>>,
-        expected: u64,
-        asked: Option<usize>,
+        pages: u64,
     ) -> io::Result<u64> {
         let high = self.space.high();
         let free = self.space.free_pages();
-        let mut budget = match asked {
-            Some(pages) => pages as u64,
-            None if free >= WORTH_IT && free >= high / 4 => {
-                self.saved + PER_COMMIT.max(expected / 10)
-            }
-            None => 0,
-        };
         // Moving a page also rewrites its ancestors, so leave free pages for them.
-        budget = if free <= self.space.settled_share() { 0 } else { budget.min(free / 4) };
+        let mut budget = if free <= self.space.settled_share() { 0 } else { pages.min(free / 4) };
         let view = base.view();
         let mut before = high;
         let mut moved = 0;
         let mut passed_over = 0;
         let mut room = 0;
-        self.saved = 0;
         while budget > 0 && passed_over < PASSED_OVER {
             let Some(head) = self.space.last_head(before) else { break };
             if self.space.first_free().is_none_or(|low| low > head) {
@@ -67,7 +47,7 @@ impl Writer {
             }
             before = head;
             let page = view.page(head)?;
-            if page.pages() > if asked.is_some() && free > FEW { FORCED_PAGES_MAX } else { 1 } {
+            if page.pages() > if free > FEW { FORCED_PAGES_MAX } else { 1 } {
                 match self.space.run_from(room, page.pages()).filter(|run| *run < head) {
                     // Reserve this run, so that the next large node looks for a different one.
                     Some(run) => room = run + page.pages(),
@@ -76,10 +56,6 @@ impl Writer {
                         passed_over += 1;
                         continue;
                     }
-                }
-                if asked.is_none() && page.pages() > budget {
-                    self.saved = budget;
-                    break;
                 }
             }
             // Pages of nested buckets cannot be moved, so the file cannot shrink past such a page.
@@ -125,7 +101,7 @@ impl super::space::Space {
         FEW.min(self.high() / 4).max(self.high() / 50)
     }
 
-    /// Returns the page before which an explicit step must place all nodes, if few pages are free.
+    /// Returns the page before which a step must place all nodes, if few pages are free.
     /// Each such step then shortens the file, so the steps come to an end.
     pub fn move_limit(&self) -> Option<u64> {
         self.last_head(self.high()).filter(|_| self.free_pages() <= FEW)

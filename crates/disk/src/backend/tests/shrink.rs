@@ -194,52 +194,22 @@ fn a_crash_at_every_step_of_shrinking_loses_nothing() {
 }
 
 #[test]
-fn commits_shrink_the_file_by_themselves() {
-    let disk = MemDisk::new();
-    let bolt = open(&disk);
+fn ordinary_commits_move_nothing_but_return_a_free_end() {
+    let bolt = open(&MemDisk::new());
     let mut batch = Batch::new();
     for i in 0..9_000u64 {
         batch.put(Bucket::Key, i.to_be_bytes(), Bytes::from(vec![1; 3_000]));
     }
     bolt.commit(&mut batch).unwrap();
-    for i in 0..7_000u64 {
-        batch.delete(Bucket::Key, i.to_be_bytes());
-    }
-    bolt.commit(&mut batch).unwrap();
     let full = bolt.file_size().unwrap();
-    for i in 0..1_000u64 {
-        batch.put(Bucket::Meta, b"consistent_index", Bytes::copy_from_slice(&i.to_be_bytes()));
-        let done = bolt.commit(&mut batch).unwrap();
-        assert!(done.pages < 64, "a small commit stays small: {done:?}");
-    }
-    assert!(bolt.file_size().unwrap() < full / 2, "{} of {full}", bolt.file_size().unwrap());
-    assert_eq!(bolt.snapshot().check().unwrap().keys, 2_001);
-}
-
-#[test]
-fn a_long_value_at_the_end_does_not_move_with_every_small_commit() {
-    let disk = MemDisk::new();
-    let bolt = open(&disk);
-    let mut batch = Batch::new();
-    for i in 0..9_000u64 {
-        batch.put(Bucket::Key, i.to_be_bytes(), Bytes::from(vec![1; 3_000]));
-    }
-    bolt.commit(&mut batch).unwrap();
-    batch.put(Bucket::Lease, b"long", Bytes::from(vec![2; 1 << 20]));
-    bolt.commit(&mut batch).unwrap();
-    // Create single-page holes, none of which can hold the long value.
-    for i in (0..9_000u64).step_by(2) {
-        batch.delete(Bucket::Key, i.to_be_bytes());
-    }
-    bolt.commit(&mut batch).unwrap();
-    let full = bolt.file_size().unwrap();
-    let mut large = 0;
-    for i in 0..300u64 {
-        batch.put(Bucket::Meta, b"consistent_index", Bytes::copy_from_slice(&i.to_be_bytes()));
-        large += u32::from(bolt.commit(&mut batch).unwrap().pages >= 64);
-    }
-    assert!(large < 10, "{large} of 300 small commits were large");
-    // The long value was moved once moving its short neighbours had freed a large enough run.
-    assert!(bolt.file_size().unwrap() < full, "{} of {full}", bolt.file_size().unwrap());
-    assert_eq!(bolt.snapshot().check().unwrap().keys, 4_502);
+    let mut size_without = |keys: std::ops::Range<u64>| {
+        keys.for_each(|i| batch.delete(Bucket::Key, i.to_be_bytes()));
+        for i in 0..10u8 {
+            batch.put(Bucket::Meta, b"consistent_index", Bytes::from(vec![i]));
+            assert_eq!(bolt.commit(&mut batch).unwrap().moved, 0);
+        }
+        bolt.file_size().unwrap()
+    };
+    assert!(size_without(0..7_000) > full / 10 * 9);
+    assert!(size_without(7_000..9_000) < full / 10);
 }
