@@ -6,7 +6,7 @@
 const LAYERS: &[(&str, &str)] = &[
     (
         "member",
-        "clock comparison start_error thread_group files tasks metrics background proposal_times inbox mailbox lifecycle defrag shrinker lease_times stage refusal peers threads \
+        "clock comparison start_error thread_group files tasks metrics background proposal_times inbox mailbox lifecycle disk_work defrag shrinker lease_times stage refusal peers threads \
          member serving scrubber report cluster join auto_join damage start",
     ),
     (

@@ -11,6 +11,7 @@ use etch_disk::fs::space::free_space;
 use etch_os::log_info;
 use etch_os::logging::Logger;
 
+use crate::disk_work::DiskWork;
 use crate::files::has_room_to_grow;
 
 /// About the longest time that a large response holds a B+tree root (a read snapshot). The response
@@ -34,21 +35,56 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a requested defragmentation checks whether its wait is over.
 pub const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The pause between two steps, with its duration.
+#[derive(Clone, Copy)]
+pub(crate) enum Pause {
+    /// A sync of the WAL or a commit may have waited for the step. The pause may end when they are
+    /// done, and lasts at most as long as the step, so that a busy member still makes progress.
+    ForWriters(Duration),
+    /// Readers keep the moved pages from being freed. The pause must not end early.
+    ForReaders(Duration),
+}
+
+impl Pause {
+    fn after_step(began: Instant) -> Self {
+        Self::ForWriters(began.elapsed().min(MAX_STEP_PAUSE))
+    }
+
+    /// The full duration of the pause.
+    pub fn duration(self) -> Duration {
+        let (Self::ForWriters(time) | Self::ForReaders(time)) = self;
+        time
+    }
+
+    /// Waits only as long as necessary.
+    fn wait(self, disk_work: &DiskWork) {
+        match self {
+            Self::ForWriters(limit) => disk_work.wait(limit),
+            Self::ForReaders(time) => std::thread::sleep(time),
+        }
+    }
+}
+
 /// Shrinks the file, and erases the rows that were deleted up to the latest commit. `dir` is the
 /// file's directory. While it waits for readers of those rows, it polls `may_wait`,
 /// which returns false when the member stops.
-pub fn defragment(backend: &Bolt, dir: &Path, may_wait: impl Fn() -> bool) -> io::Result<()> {
+pub fn defragment(
+    backend: &Bolt,
+    dir: &Path,
+    disk_work: &DiskWork,
+    may_wait: impl Fn() -> bool,
+) -> io::Result<()> {
     let mut erasure = backend.begin_erasure();
     // Wait before shrinking, because these readers also keep the file from shrinking.
     while backend.is_held(&mut erasure)? {
         wait_for_readers(&may_wait)?;
     }
-    shrink_all(backend)?;
+    shrink_all(backend, disk_work)?;
     // On a copy-on-write file system or in a sparse file, the zeros take space that the member needs.
     let free = || free_space(dir).unwrap_or(0);
     let before = free();
     let has_room = |written: u64| has_room_to_grow(dir, written.min(before.saturating_sub(free())));
-    erase_all(backend, &mut erasure, may_wait, has_room)
+    erase_all(backend, &mut erasure, disk_work, may_wait, has_room)
 }
 
 fn wait_for_readers(may_wait: impl Fn() -> bool) -> io::Result<()> {
@@ -64,6 +100,7 @@ fn wait_for_readers(may_wait: impl Fn() -> bool) -> io::Result<()> {
 fn erase_all(
     backend: &Bolt,
     erasure: &mut Erasure,
+    disk_work: &DiskWork,
     may_wait: impl Fn() -> bool,
     has_room: impl Fn(u64) -> bool,
 ) -> io::Result<()> {
@@ -75,7 +112,7 @@ fn erase_all(
             Erased::Held => wait_for_readers(&may_wait)?,
             Erased::Part(bytes) => {
                 written += bytes;
-                std::thread::sleep(began.elapsed().min(MAX_STEP_PAUSE));
+                Pause::after_step(began).wait(disk_work);
             }
         }
     }
@@ -85,20 +122,19 @@ fn erase_all(
 }
 
 /// Runs steps until they stop making progress: a value of many pages at the end of the file may find no contiguous
-/// space further down, and would move back and forth for ever. Each step is followed by a pause as long as the step,
-/// since the WAL's syncs wait for those of a step.
-fn shrink_all(backend: &dyn Backend) -> io::Result<()> {
-    shrink_while(backend, |time| {
-        std::thread::sleep(time);
+/// space further down, and would move back and forth for ever.
+fn shrink_all(backend: &dyn Backend, disk_work: &DiskWork) -> io::Result<()> {
+    shrink_while(backend, |pause| {
+        pause.wait(disk_work);
         true
     })
 }
 
-/// Like [`shrink_all`], but calls `pause` between two steps. `pause` waits for at least the given
-/// time, and returns whether to continue.
+/// Like [`shrink_all`], but calls `pause` between two steps. `pause` waits, and returns whether to
+/// continue.
 pub(crate) fn shrink_while(
     backend: &dyn Backend,
-    mut pause: impl FnMut(Duration) -> bool,
+    mut pause: impl FnMut(Pause) -> bool,
 ) -> io::Result<()> {
     let mut smallest = backend.size();
     let mut shrunk = Instant::now();
@@ -119,8 +155,9 @@ pub(crate) fn shrink_while(
             step.more && idle < MAX_IDLE_STEPS
         };
         let waits = step.held && steps >= MAX_IDLE_STEPS;
-        let time = if waits { READER_POLL_INTERVAL } else { began.elapsed().min(MAX_STEP_PAUSE) };
-        if !continues || !pause(time) {
+        let next =
+            if waits { Pause::ForReaders(READER_POLL_INTERVAL) } else { Pause::after_step(began) };
+        if !continues || !pause(next) {
             return Ok(());
         }
     }
@@ -166,7 +203,8 @@ pub(crate) fn at_start(backend: &dyn Backend, megabytes: u64, log: &Logger) -> i
         "current-db-size-in-use-bytes" => used,
         "current-db-size-in-use" => etch_gotext::size(used),
     );
-    shrink_all(backend)?;
+    // No disk thread runs yet.
+    shrink_all(backend, &DiskWork::default())?;
     log_info!(
         log,
         "finished defragmenting directory",
@@ -233,7 +271,7 @@ mod tests {
         }
         bolt.commit(&mut batch).unwrap();
         let full = bolt.size();
-        shrink_all(&*bolt).unwrap();
+        shrink_all(&*bolt, &DiskWork::default()).unwrap();
         assert!(bolt.size() < full / 2, "{} of {full}", bolt.size());
     }
 
@@ -246,8 +284,10 @@ mod tests {
         bolt.commit(&mut batch).unwrap();
         batch.delete(Bucket::Key, [1]);
         bolt.commit(&mut batch).unwrap();
-        let erase =
-            |room| erase_all(&bolt, &mut bolt.begin_erasure(), || false, |bytes| bytes < room);
+        let idle = DiskWork::default();
+        let erase = |room| {
+            erase_all(&bolt, &mut bolt.begin_erasure(), &idle, || false, |bytes| bytes < room)
+        };
         assert_eq!(erase(2 << 20).unwrap_err().kind(), io::ErrorKind::StorageFull);
         erase(5 << 20).unwrap();
     }
@@ -269,7 +309,7 @@ mod tests {
         let full = bolt.size();
         let readers = Mutex::new(vec![bolt.snapshot(); 3]);
         let read = Read { bolt, readers };
-        shrink_all(&read).unwrap();
+        shrink_all(&read, &DiskWork::default()).unwrap();
         assert!(read.size() < full / 4, "{} of {full}", read.size());
     }
 }

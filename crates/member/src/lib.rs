@@ -10,6 +10,7 @@ pub mod cluster;
 mod comparison;
 pub mod damage;
 pub mod defrag;
+pub mod disk_work;
 pub mod files;
 pub mod inbox;
 mod join;

@@ -31,6 +31,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::clock::Clock;
 use crate::comparison::Comparison;
+use crate::disk_work::DiskWork;
 use crate::inbox::{CallEnded, Caller, Command, Inbox, Outcome};
 use crate::lifecycle::Lifecycle;
 use crate::metrics::Metrics;
@@ -78,6 +79,8 @@ pub struct Member {
     /// The faults of the data for which the member refuses clients. See [`Member::serving`].
     pub refusal: Arc<Refusal>,
     pub(crate) stage: AtomicStage,
+    /// Whether the WAL thread or the backend thread is working.
+    pub disk_work: Arc<DiskWork>,
     /// The directory of the B+tree's file.
     pub snap_dir: PathBuf,
     /// The connections to the other members.

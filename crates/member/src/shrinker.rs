@@ -63,8 +63,8 @@ impl Shrinker {
     /// Samples the bytes in use, and shrinks the file if that is due. Returns whether it has tried.
     /// Call this at least once a second.
     ///
-    /// `is_short` gets the file's size, and works like [`is_space_short`]. `pause` is called as in
-    /// [`shrink_while`].
+    /// `is_short` gets the file's size, and works like [`is_space_short`]. `pause` is called between
+    /// two steps. It waits for at least the given time, and returns whether to continue.
     pub fn poll(
         &mut self,
         backend: &Bolt,
@@ -85,9 +85,9 @@ impl Shrinker {
             self.backoff = BACKOFF.0;
             return Ok(false);
         }
-        shrink_while(backend, |time| {
+        shrink_while(backend, |next| {
             let peak = self.peak.update(now(), backend.size_in_use());
-            (is_urgent || backend.size() > peak) && pause(time) && !backend.is_damaged()
+            (is_urgent || backend.size() > peak) && pause(next.duration()) && !backend.is_damaged()
         })?;
         // A snapshot in progress, or a large value at the end, can keep the file from shrinking.
         if backend.file_size()? + UNUSED_BYTES_MIN / 2 > file {

@@ -132,6 +132,7 @@ impl<'a> Stopped<'a> {
             backend,
             refusal: Arc::default(),
             stage: AtomicStage::default(),
+            disk_work: Arc::default(),
             snap_dir: recovery.snap_dir,
             peers: Peers {
                 transport,
@@ -225,6 +226,7 @@ fn spawn_threads(
         inbox: Arc::clone(&member.inbox),
         lifecycle: Arc::clone(lifecycle),
         metrics: Arc::clone(metrics),
+        disk_work: Arc::clone(&member.disk_work),
         clock: member.clock,
         log: member.log.clone(),
     };

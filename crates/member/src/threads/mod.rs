@@ -20,6 +20,7 @@ use etch_os::logging::Logger;
 use etch_raft_node::Identity;
 
 use crate::clock::Clock;
+use crate::disk_work::DiskWork;
 use crate::inbox::Inbox;
 use crate::lifecycle::{Fatal, Lifecycle};
 use crate::metrics::Metrics;
@@ -41,6 +42,8 @@ pub struct Context {
     pub lifecycle: Arc<Lifecycle>,
     /// The metrics.
     pub metrics: Arc<Metrics>,
+    /// Counts the disk threads that are working.
+    pub disk_work: Arc<DiskWork>,
     /// The member's clock.
     pub clock: Clock,
     /// The logger.
@@ -61,7 +64,8 @@ trait DiskThread: Sized {
     fn serve(mut self, queue: &Receiver<Self::Work>, context: &Context) {
         let mut checked = Instant::now();
         let fatal = loop {
-            match queue.recv_timeout(FILE_POLL_INTERVAL).map(|work| self.work(work, queue)) {
+            let work = queue.recv_timeout(FILE_POLL_INTERVAL);
+            match work.map(|work| context.disk_work.run(|| self.work(work, queue))) {
                 // Creating a file in a directory that is gone can fail before the check below runs.
                 Ok(Err(_)) if matches!(self.file().0.try_exists(), Ok(false)) => {
                     break lost_file(self.file().0, context);

@@ -77,7 +77,8 @@ async fn run(net: &NetThreadState) -> Result<(), Status> {
         let began = Instant::now();
         let disk = &member.metrics.disk;
         disk.defrag_inflight.add(1);
-        let done = defrag::defragment(&member.backend, &member.snap_dir, may_wait);
+        let done =
+            defrag::defragment(&member.backend, &member.snap_dir, &member.disk_work, may_wait);
         disk.defrag_inflight.add(-1);
         disk.backend_defrag.observe(began.elapsed());
         done

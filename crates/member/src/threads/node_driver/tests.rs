@@ -117,8 +117,15 @@ impl World {
         };
         let log = Logger::discard();
         let lifecycle = Lifecycle::new(&inbox, &log);
-        let context =
-            Context { identity, inbox: Arc::clone(&inbox), lifecycle, metrics, clock, log };
+        let context = Context {
+            identity,
+            inbox: Arc::clone(&inbox),
+            lifecycle,
+            metrics,
+            disk_work: Arc::default(),
+            clock,
+            log,
+        };
         let node = Node::new(config, member, 1_000_000);
         let view = node.view();
         let driver = NodeDriver::new(node, to, context, Duration::MAX);
