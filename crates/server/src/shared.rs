@@ -15,7 +15,7 @@ use etch_member::clock::unix_ms;
 use etch_rpc::stop::{Clients, StopLimits};
 use etch_state::Reply;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use crate::auth::Authenticator;
 use crate::health::Health;
@@ -79,8 +79,8 @@ impl RequestLimits {
 
 /// The threads and slots of clients' snapshot downloads.
 pub struct Snapshots {
-    /// Reads and hashes the database.
-    pub reading: BackgroundPool,
+    /// Limits the jobs that read and hash the database.
+    pub reading: Semaphore,
     /// Copies the unsent part of a snapshot to a temporary file for a slow client.
     pub copying: BackgroundPool,
     /// The number of temporary snapshot copies in use.
@@ -162,7 +162,7 @@ impl Shared {
         let log = &member.log;
         let threads = &member.lifecycle.threads;
         let pool = |name| BackgroundPool::new(name, threads);
-        let reading = pool("snapshot");
+        let reading = Semaphore::new(etch_os::threads::background());
         let copying = pool("snapshot-copy");
         Ok(Self {
             member: Arc::clone(member),

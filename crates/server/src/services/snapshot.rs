@@ -1,8 +1,8 @@
 //! `etcdserverpb.Maintenance.Snapshot`: sends a consistent view of the database file, piece by
-//! piece, then its SHA-256. A background pool reads and hashes it, since a network thread's other
-//! connections would have to wait for the disk. If the client reads so slowly that the database
-//! file grows by more than the unsent rest, the rest is copied first. Without that copy, the
-//! download ends if the growth is about to fill the disk.
+//! piece, then its SHA-256. A blocking thread reads and hashes the next pieces while the network
+//! thread sends the previous ones. If the client reads so slowly that the database file grows by
+//! more than the unsent rest, the rest is copied first. Without that copy, the download ends if the
+//! growth is about to fill the disk.
 
 use std::io;
 use std::rc::Rc;
@@ -22,8 +22,10 @@ use etch_os::{log_info, log_warn};
 use etch_rpc::{Code, MessageStream, Status, StreamSender};
 use etch_state::mvcc::salvage::{self, Losses};
 use prost::Message as _;
+use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
+use crate::calls::cold::run_blocking;
 use crate::calls::metadata::Metadata;
 use crate::calls::stream::StreamCall;
 use crate::calls::{NetThreadState, internal};
@@ -31,8 +33,7 @@ use crate::process::state::random;
 
 /// The number of snapshot bytes in one response message.
 const BLOB_BYTES: usize = 32 << 10;
-/// Messages read per background job. This bounds the memory held for a client that does not read; spawning the job's
-/// thread takes a tenth of its time.
+/// Messages read per job. A client that does not read holds the messages of two jobs.
 const BLOBS_PER_JOB: usize = 8;
 /// How often a download checks whether its rest should be copied.
 const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -114,47 +115,70 @@ async fn send(
     let total = file.size();
     log_info!(net.member.log, "sending database snapshot to client", "total-bytes" => total);
     let sum = digest::Context::new(&digest::SHA256);
-    let mut reader = Reader { file, copy: None, has_copy_failed: false, sum, version };
+    let reader = Reader { file, copy: None, has_copy_failed: false, sum, version };
     sender.send_large();
-    let mut polls = tokio::time::interval(GROWTH_POLL_INTERVAL);
-    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while reader.file.remaining() > 0 {
-        let read = move || (reader.read(), reader);
-        let (pieces, back) =
-            net.shared.snapshots.reading.run(read).await.map_err(|e| internal(&e))?;
-        reader = back;
-        // The download ends if its user is deleted or gets a new password.
-        if claim.may_be_revoked(&net.member.auth) {
-            claim = call.claim();
-            net.frontend().require_admin(&claim)?;
-        }
-        for piece in pieces.map_err(|e| internal(&e))? {
-            let len = piece.len();
-            let sending = sender.send(piece);
-            tokio::pin!(sending);
-            loop {
-                tokio::select! {
-                    biased;
-                    _ = polls.tick(), if reader.copy.is_none() => {
-                        if reader.file.should_copy() && !reader.has_copy_failed {
-                            reader = copy_ahead(net, reader).await?;
-                        }
-                        if reader.file.growth() > 0 {
-                            check_room_to_grow(net, reader.file.growth()).await?;
-                        }
-                    }
-                    sent = &mut sending => { sent?; break }
-                }
+    let (queue, mut queued) = mpsc::channel::<Vec<Bytes>>(1);
+    let sending = async {
+        while let Some(pieces) = queued.recv().await {
+            // The download ends if its user is deleted or gets a new password.
+            if claim.may_be_revoked(&net.member.auth) {
+                claim = call.claim();
+                net.frontend().require_admin(&claim)?;
             }
-            call.sent(1, len);
+            for piece in pieces {
+                let len = piece.len();
+                sender.send(piece).await?;
+                call.sent(1, len);
+            }
         }
-    }
-    let digest = reader.digest();
-    let len = digest.len();
-    sender.send(digest).await?;
-    call.sent(1, len);
+        Ok::<_, Status>(())
+    };
+    tokio::try_join!(read_all(net, reader, queue), sending)?;
     log_info!(net.member.log, "successfully sent database snapshot to client", "total-bytes" => total);
     Ok(())
+}
+
+/// Puts all messages into `queue`, and watches the file's growth while it waits for room there.
+async fn read_all(
+    net: &NetThreadState,
+    mut reader: Reader,
+    queue: mpsc::Sender<Vec<Bytes>>,
+) -> Result<(), Status> {
+    let mut polls = tokio::time::interval(GROWTH_POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            _ = polls.tick(), if reader.copy.is_none() => {
+                if reader.file.should_copy() && !reader.has_copy_failed {
+                    reader = copy_ahead(net, reader).await?;
+                }
+                if reader.file.growth() > 0 {
+                    check_room_to_grow(net, reader.file.growth()).await?;
+                }
+            }
+            slot = queue.reserve() => {
+                let slot = slot.expect("the receiver outlives this future");
+                if reader.file.remaining() == 0 {
+                    slot.send(vec![reader.digest()]);
+                    return Ok(());
+                }
+                let (pieces, back) = run_job(net, move || (reader.read(), reader)).await?;
+                reader = back;
+                slot.send(pieces.map_err(|e| internal(&e))?);
+            }
+        }
+    }
+}
+
+/// Runs a short job that may wait for the disk. Unlike a background pool, the runtime reuses its
+/// blocking threads, and a download has four jobs for each MiB.
+async fn run_job<T: Send + 'static>(
+    net: &NetThreadState,
+    job: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let _permit = net.shared.snapshots.reading.acquire().await.expect("never closed");
+    Ok(run_blocking(|_| job()).await?)
 }
 
 /// Copies the intact keys to an unnamed temporary database.
@@ -205,8 +229,8 @@ impl Drop for CopyPermit {
 /// until the member stops.
 async fn check_room_to_grow(net: &NetThreadState, growth: u64) -> Result<(), Status> {
     let dir = net.member.snap_dir.clone();
-    let check = net.shared.snapshots.reading.run(move || has_room_to_grow(&dir, growth));
-    if check.await.map_err(|e| internal(&e))? {
+    let check = run_job(net, move || has_room_to_grow(&dir, growth));
+    if check.await? {
         return Ok(());
     }
     let why = "ending a snapshot download: the database file grows, and its disk is nearly full";
@@ -220,20 +244,18 @@ async fn copy_ahead(net: &NetThreadState, mut reader: Reader) -> Result<Reader, 
     let snapshots = &net.shared.snapshots;
     let Some(permit) = CopyPermit::take(&snapshots.copies) else { return Ok(reader) };
     let (dir, remaining) = (net.member.snap_dir.clone(), reader.file.remaining());
-    let fits = snapshots.reading.run(move || has_room(&dir, remaining));
-    if !fits.await.map_err(|e| internal(&e))? {
+    if !run_job(net, move || has_room(&dir, remaining)).await? {
         return Ok(reader);
     }
     log_info!(net.member.log, "copying ahead a snapshot that is read slowly", "remaining-bytes" => remaining);
     let dir = net.member.snap_dir.clone();
+    // The job owns the permit, because the job continues if the client leaves.
+    reader.copy = Some(permit);
     let copy = move || (reader.file.copy_rest(&RealDisk::new().piecewise(), &dir), reader);
     let (copied, mut reader) = snapshots.copying.run(copy).await.map_err(|e| internal(&e))?;
-    match copied {
-        Ok(()) => reader.copy = Some(permit),
-        Err(why) => {
-            log_warn!(net.member.log, "cannot copy ahead a snapshot that is read slowly", "error" => why.to_string());
-            reader.has_copy_failed = true;
-        }
+    if let Err(why) = copied {
+        log_warn!(net.member.log, "cannot copy ahead a snapshot that is read slowly", "error" => why.to_string());
+        (reader.copy, reader.has_copy_failed) = (None, true);
     }
     Ok(reader)
 }
