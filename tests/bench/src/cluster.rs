@@ -37,8 +37,17 @@ pub const ROWS: &[Row] = &[
         },
     },
     Row {
+        name: "cluster-put-memory",
+        about: "three members: `cluster-put` with 100,000 puts on both servers",
+        aims: &[(Anonymous, AtMost(1.0))],
+        run: |server, scale| {
+            server.begin(3)?;
+            loads::counted(server, scale.keys, PUT, [50, 20], requests::puts(100_000, 256, 1))
+        },
+    },
+    Row {
         name: "cluster-put-official",
-        about: "three members: the same by etcd's `benchmark`, 1000 clients on all members",
+        about: "three members: `cluster-put` by etcd's `benchmark`, 1000 clients on all members",
         aims: &[(Cpu, AtMost(0.1))],
         run: |server, scale| {
             server.begin(3)?;

@@ -35,8 +35,10 @@ pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 pub struct Scale {
     /// How long a load lasts.
     pub time: Duration,
-    /// The number of keys in the list benchmarks.
+    /// The number of keys in the list benchmarks, and of puts in `cluster-put-memory`.
     pub keys: u64,
+    /// The number of logins in `logins-repeated-memory`.
+    pub logins: u64,
     /// The number of keys in `many-keys` and `cluster-memory`.
     pub many_keys: u64,
     /// Keys with values of 1 KiB that a new member has to catch up with.
@@ -92,11 +94,31 @@ pub fn as_user(
     requests: Requests,
     token: &str,
 ) -> anyhow::Result<Sample> {
-    let mut engine = Engine::connect(server.addr(), connections)?;
+    closed_loop(
+        server,
+        Lane { path, connections, streams, requests },
+        Until::Time(scale.time),
+        token,
+    )
+}
+
+/// Like [`unary`], but makes exactly `calls` calls. Use this to compare memory: in a fixed time, the
+/// faster server would store more.
+pub fn counted(
+    server: &Server,
+    calls: u64,
+    path: &'static str,
+    [connections, streams]: [usize; 2],
+    requests: Requests,
+) -> anyhow::Result<Sample> {
+    closed_loop(server, Lane { path, connections, streams, requests }, Until::Calls(calls), "")
+}
+
+fn closed_loop(server: &Server, lane: Lane, until: Until, token: &str) -> anyhow::Result<Sample> {
+    let mut engine = Engine::connect(server.addr(), lane.connections)?;
     engine.bear(token);
     let window = Window::open(server)?;
-    let lane = Lane { path, connections, streams, requests };
-    let outcome = closed::run(&mut engine, vec![lane], Until::Time(scale.time))?.remove(0);
+    let outcome = closed::run(&mut engine, vec![lane], until)?.remove(0);
     summed(window, server, &outcome, outcome.calls)
 }
 

@@ -102,6 +102,7 @@ impl Options {
             scale: Scale {
                 time: Duration::from_secs(5),
                 keys: 100_000,
+                logins: 200,
                 many_keys: 1_000_000,
                 backlog: 1_000_000,
                 after_backlog: Duration::from_secs(40),
@@ -209,6 +210,7 @@ impl Options {
         self.rounds = 1;
         self.scale.time = Duration::from_millis(500);
         self.scale.keys = 10_000;
+        self.scale.logins = 16;
         self.scale.many_keys = 50_000;
         self.scale.backlog = 5_000;
         self.scale.after_backlog = Duration::ZERO;

@@ -31,10 +31,11 @@ const LINES: &[(&str, Measure, &str)] = &[
     ("cluster-leader-killed", Pause, "Pause of writes after kill -9 of the leader"),
     ("idle", IDLE_CPU, "No clients: CPU of all members"),
     ("idle", FOLLOWER_MEMORY, "Memory of a follower with 100 MB of values"),
-    ("cluster-put", Anonymous, "Memory of all members at the highest rate of puts"),
+    ("cluster-put-memory", Anonymous, "Memory of all members for 100,000 puts at the highest rate"),
     ("steady-1000", Written, "1,000 puts a second: bytes written for a put"),
     ("logins", Rate, "First logins with a password, one member"),
     ("logins-repeated", Rate, "Repeated logins, one member"),
+    ("logins-repeated-memory", Anonymous, "Memory for 200 repeated logins, one member"),
     ("12k-tls-cluster-put-official", Cpu, "12 kB, TLS: CPU for a put"),
     ("12k-watch", Cpu, "12 kB, one member: CPU for a watch event"),
     ("12k-tls-watch", Cpu, "12 kB, one member, TLS: CPU for a watch event"),
@@ -272,9 +273,13 @@ mod tests {
     fn the_small_chart_has_the_headlines_and_the_worst_line() {
         let row = |name| rows().find(|row| row.name == name).unwrap();
         let headline = [vec![(Rate, 7300.0, 22_000.0)]];
-        let put = [vec![(Rate, 17_000.0, 130_000.0), (Anonymous, 140.0, 160.0)]];
-        let page =
-            Page::new(&[(row("cluster-put-official"), &headline), (row("cluster-put"), &put)]);
+        let put = [vec![(Rate, 17_000.0, 130_000.0)]];
+        let memory = [vec![(Anonymous, 140.0, 160.0)]];
+        let page = Page::new(&[
+            (row("cluster-put-official"), &headline),
+            (row("cluster-put"), &put),
+            (row("cluster-put-memory"), &memory),
+        ]);
         let chart = page.small_chart();
         assert_eq!(chart.matches("height='15'").count(), 2);
         assert!(chart.contains("etcd's benchmark tool"), "{chart}");

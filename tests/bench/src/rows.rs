@@ -5,7 +5,7 @@ use crate::beside;
 use crate::cluster;
 use crate::large_values;
 use crate::loads::{
-    GRANT, PUT, RANGE, Scale, TXN, as_user, behind, fan_out, fill, gets, keep_alive, list,
+    GRANT, PUT, RANGE, Scale, TXN, as_user, behind, counted, fan_out, fill, gets, keep_alive, list,
     many_keys, open, put_alone, reads_under_writes, unary,
 };
 use crate::measure::{Measure, Sample};
@@ -271,6 +271,16 @@ const ROWS: &[Row] = &[
             users::begin(server)?;
             let requests = requests::always(&users::login());
             unary(server, scale, users::AUTHENTICATE, [16, 1], requests)
+        },
+    },
+    Row {
+        name: "logins-repeated-memory",
+        about: "`logins-repeated` with 200 logins on both servers",
+        aims: &[(Anonymous, AtMost(1.0))],
+        run: |server, scale| {
+            users::begin(server)?;
+            let requests = requests::always(&users::login());
+            counted(server, scale.logins, users::AUTHENTICATE, [16, 1], requests)
         },
     },
     Row {
