@@ -191,6 +191,24 @@ pub fn reads_under_writes(server: &mut Server, scale: &Scale) -> anyhow::Result<
     summed(window, server, &outcomes[1], outcomes[0].calls + outcomes[1].calls)
 }
 
+/// Measures puts at full speed while 8 clients list pages of 10,000 keys without a pause. Each of up to
+/// eight network threads then walks the index, which the puts must change.
+pub fn puts_beside_lists(server: &mut Server, scale: &Scale) -> anyhow::Result<Sample> {
+    const PAGE: u64 = 10_000;
+    fill(server, scale.keys, 32)?;
+    thread::sleep(SETTLE);
+    let mut engine = Engine::connect(server.addr(), 58)?;
+    let window = Window::open(server)?;
+    let requests = requests::pages(scale.keys, PAGE);
+    let lists = Lane { path: RANGE, connections: 8, streams: 1, requests };
+    let requests = requests::puts_elsewhere(100_000, 256, 1);
+    let puts = Lane { path: PUT, connections: 50, streams: 20, requests };
+    let outcomes = closed::run(&mut engine, vec![lists, puts], Until::Time(scale.time))?;
+    let mut sample = summed(window, server, &outcomes[1], outcomes[1].calls)?;
+    sample.push((Measure::Other("listed keys/s"), outcomes[0].rate() * PAGE as f64));
+    Ok(sample)
+}
+
 /// One key and many watchers, on connections to all members in turn.
 pub fn fan_out(
     server: &mut Server,

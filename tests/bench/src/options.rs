@@ -48,6 +48,9 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
   --etcd PATH
   --etcdctl PATH
   --benchmark PATH
+
+The servers inherit the environment, so ETCD_THREADS=8 gives etch `--threads 8`. To compare two builds
+of etch in turns, give one of them as --etcd.
 ";
 
 /// The command-line options.

@@ -6,7 +6,7 @@ use crate::cluster;
 use crate::large_values;
 use crate::loads::{
     GRANT, PUT, RANGE, Scale, TXN, as_user, behind, counted, fan_out, fill, gets, keep_alive, list,
-    many_keys, open, put_alone, reads_under_writes, unary,
+    many_keys, open, put_alone, puts_beside_lists, reads_under_writes, unary,
 };
 use crate::measure::{Measure, Sample};
 use crate::official;
@@ -192,6 +192,12 @@ const ROWS: &[Row] = &[
         about: "64 writers at full speed and 4 readers: the reads",
         aims: &[(P99, AtMost(0.25)), (P999, AtMost(0.25))],
         run: reads_under_writes,
+    },
+    Row {
+        name: "put-beside-lists",
+        about: "`put` beside 8 clients that list pages of 10,000 keys: the puts, with the CPU time of both",
+        aims: &[(Rate, AtLeast(1.0))],
+        run: puts_beside_lists,
     },
     Row {
         name: "fan-out-1000",
