@@ -43,8 +43,8 @@ pub struct Scale {
     pub many_keys: u64,
     /// Keys with values of 1 KiB that a new member has to catch up with.
     pub backlog: u64,
-    /// The pause after writing the backlog. Three members write 8 GB for it, after which a virtual
-    /// disk can stall for half a minute and distort the baseline.
+    /// The pause after writing the backlog or a large store. Three members write 8 GB or more, after
+    /// which a virtual disk can stall for half a minute and distort the next measurement.
     pub after_backlog: Duration,
     /// How long a follower is cut off.
     pub cut_off: Duration,

@@ -26,6 +26,7 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
                   members); may be given again. Prints their table for docs/reference/benchmarks.md.
                   Each member gets a memory limit of half its size, which needs root, and needs its
                   size and 5 GiB more on the disk
+  --reads-only    with --large: ends after the cold gets, which run --rounds times
   --jobs STORE    instead of rows: routine jobs, such as a backup, beside 500 puts of 1 kB a second.
                   STORE is as for --large. Prints their table for docs/reference/benchmarks.md.
                   Without any selection, all rows run, and then `--jobs 1`
@@ -61,6 +62,8 @@ pub struct Options {
     pub page: Option<PathBuf>,
     /// The large stores to run.
     pub large: Vec<large::Store>,
+    /// Whether the large stores are measured only up to the cold gets.
+    pub is_reads_only: bool,
     /// The store on which the routine jobs run, if they are measured.
     pub jobs_store: Option<large::Store>,
     /// The routine jobs to run, in the order of [`JOBS`].
@@ -94,6 +97,7 @@ impl Options {
             rows: Vec::new(),
             page: None,
             large: Vec::new(),
+            is_reads_only: false,
             jobs_store: None,
             jobs: Vec::new(),
             has_limited_disk: false,
@@ -128,6 +132,10 @@ impl Options {
             }
             if arg == "--without-etcd" {
                 options.is_without_etcd = true;
+                continue;
+            }
+            if arg == "--reads-only" {
+                options.is_reads_only = true;
                 continue;
             }
             if arg == "--limited-disk" {
@@ -170,6 +178,9 @@ impl Options {
     fn select(&mut self, job_names: &[String]) -> anyhow::Result<()> {
         if self.jobs_store.is_none() && !job_names.is_empty() {
             bail!("--job needs --jobs");
+        }
+        if self.large.is_empty() && self.is_reads_only {
+            bail!("--reads-only needs --large");
         }
         let has_store = !self.large.is_empty() || self.jobs_store.is_some();
         if !has_store && !self.flags.is_empty() {
@@ -263,6 +274,7 @@ mod tests {
         assert_eq!(names("").len(), JOBS.len());
         assert!(names("--row put").is_empty());
         assert!(parse("--jobs 1").unwrap().rows.is_empty());
+        assert!(parse("--large 1 --reads-only").is_ok() && parse("--reads-only").is_err());
         for wrong in
             ["--job save", "--jobs 1 --job nothing", "--jobs 3x1 --limited-disk", "--flag --a"]
         {

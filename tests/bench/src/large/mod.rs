@@ -123,8 +123,7 @@ fn measure(
     let memory = store.memory_bytes(options.scale.gib);
     let run_phases = |server: &mut Server, subject: &Subject, figures: &mut Figures| {
         server.limit_memory(memory);
-        let time = options.scale.time;
-        Run { server, subject, objects, time, limit: options.limit, figures }.all()
+        Run { server, subject, objects, options, figures }.all()
     };
     let fill = || fill(store, etch, options);
     let mut server = fill()?;

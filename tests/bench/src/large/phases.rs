@@ -1,5 +1,6 @@
 //! What is measured on a large store, phase by phase.
 
+use std::fs::File;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -13,12 +14,15 @@ use super::report::{self, Figure, Figures, Line};
 use crate::closed::{self, Lane, Outcome, Pace, Requests, Until};
 use crate::engine::Engine;
 use crate::loads::{COMPACT, GRANT, PUT, RANGE, SNAPSHOT};
+use crate::options::Options;
 use crate::server::{Server, Subject};
 use crate::{call, catch_up};
 
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// The objects that are read all the time.
 const HOT_OBJECTS: u64 = 1000;
+/// The lines that each round of reads measures.
+const READ_LINES: [Line; 4] = [report::HOT, report::HOT_BESIDE, report::COLD, report::COLD_READ];
 /// A snapshot is read for at most the limit of a phase divided by this number. Its speed is steady,
 /// so a part of the snapshot is enough.
 const SNAPSHOT_LIMIT_DIVISOR: u32 = 4;
@@ -33,10 +37,8 @@ pub struct Run<'a> {
     pub subject: &'a Subject,
     /// The number of objects.
     pub objects: u64,
-    /// The duration of each read load.
-    pub time: Duration,
-    /// The longest time for a start, a replacement or a compaction.
-    pub limit: Duration,
+    /// The command-line options.
+    pub options: &'a Options,
     /// The figures so far.
     pub figures: &'a mut Figures,
 }
@@ -46,6 +48,9 @@ impl Run<'_> {
     pub fn all(&mut self) -> anyhow::Result<()> {
         self.start()?;
         self.reads()?;
+        if self.options.is_reads_only {
+            return Ok(());
+        }
         self.snapshot()?;
         if self.server.members().len() > 1 {
             self.replace_member()?;
@@ -62,12 +67,8 @@ impl Run<'_> {
 
     /// Records the duration of a phase. `None` means that the phase has reached its limit.
     fn record_time(&mut self, line: Line, took: Option<Duration>) {
-        let over = Figure::Over(self.limit.as_secs_f64());
+        let over = Figure::Over(self.options.limit.as_secs_f64());
         self.record(line, took.map_or(over, |took| Figure::Exact(took.as_secs_f64())));
-    }
-
-    fn record_p99(&mut self, line: Line, outcome: &Outcome) {
-        self.record(line, Figure::Exact(outcome.percentile(99.0) / 1e3));
     }
 
     fn record_memory(&mut self, line: Line) {
@@ -88,10 +89,10 @@ impl Run<'_> {
     }
 
     fn start(&mut self) -> anyhow::Result<()> {
-        let took = self.server.restart_cold(self.subject, self.limit)?;
+        let took = self.server.restart_cold(self.subject, self.options.limit)?;
         self.record_time(report::START, took);
         if took.is_none() {
-            bail!("a member did not start within {:?} (--limit)", self.limit);
+            bail!("a member did not start within {:?} (--limit)", self.options.limit);
         }
         self.record_bytes(report::START_READ, self.server.read_bytes_of_asked()?);
         self.record_memory(report::START_MEMORY);
@@ -104,7 +105,7 @@ impl Run<'_> {
     /// Reads a snapshot, and discards its bytes.
     fn snapshot(&mut self) -> anyhow::Result<()> {
         let addr = self.server.addr();
-        let limit = self.limit / SNAPSHOT_LIMIT_DIVISOR;
+        let limit = self.options.limit / SNAPSHOT_LIMIT_DIVISOR;
         let bytes = AtomicU64::new(0);
         let took = self.beside_puts(limit, || {
             call::drain_within(addr, SNAPSHOT, &pb::SnapshotRequest {}, &bytes, limit)
@@ -118,7 +119,7 @@ impl Run<'_> {
     fn replace_member(&mut self) -> anyhow::Result<()> {
         self.server.remove_follower()?;
         let leader = self.server.addr();
-        let limit = self.limit;
+        let limit = self.options.limit;
         let learner = self.server.add_learner()?;
         let took = self.beside_puts(limit, || {
             let is_level = catch_up::wait_until_level(learner, leader, limit)?;
@@ -138,7 +139,7 @@ impl Run<'_> {
     /// Compacts the whole history, and waits until the leader has removed the versions.
     fn compact(&mut self) -> anyhow::Result<()> {
         let addr = self.server.addr();
-        let limit = self.limit;
+        let limit = self.options.limit;
         let revision = self.server.status()?.header.unwrap_or_default().revision;
         let request = pb::CompactionRequest { revision, physical: true };
         let before = self.server.read_bytes_of_asked()?;
@@ -152,12 +153,28 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Records the medians of several rounds of reads. A single stall of the disk decides the p99 of a round.
+    fn reads(&mut self) -> anyhow::Result<()> {
+        // A fast start would otherwise meet the disk while it is still busy with the fill, and with
+        // the deleted files of the previous program.
+        rustix::fs::syncfs(File::open(self.server.dir())?)?;
+        thread::sleep(self.options.scale.after_backlog);
+        let rounds = (1..=self.options.rounds as u64).map(|round| self.read_round(round));
+        let mut rounds = rounds.collect::<anyhow::Result<Vec<_>>>()?;
+        for (at, line) in READ_LINES.into_iter().enumerate() {
+            rounds.sort_by(|a, b| a[at].total_cmp(&b[at]));
+            self.record(line, Figure::Exact(rounds[rounds.len() / 2][at]));
+        }
+        Ok(())
+    }
+
     /// Measures 1,000 gets per second of a few frequently read objects. The gets run first alone, and then
     /// while other clients send 1,000 gets and 2 list requests per second for objects from the whole store.
-    fn reads(&mut self) -> anyhow::Result<()> {
+    /// Returns the figures of [`READ_LINES`].
+    fn read_round(&self, round: u64) -> anyhow::Result<[f64; 4]> {
         let addr = self.server.addr();
         let all = self.objects;
-        let time = self.time;
+        let time = self.options.scale.time;
         // The two programs leave different parts of the database in the page cache when they start.
         self.server.evict_asked()?;
         let few = all.min(HOT_OBJECTS);
@@ -168,7 +185,7 @@ impl Run<'_> {
             closed::run_open(
                 &mut Engine::connect(addr, 10)?,
                 RANGE,
-                requests(objects, 2),
+                requests(objects, 1 + round),
                 rate,
                 time,
             )
@@ -182,11 +199,13 @@ impl Run<'_> {
             join(pages)?;
             anyhow::Ok((beside, join(cold)?))
         })?;
-        self.record_p99(report::HOT, &rest);
-        self.record_p99(report::HOT_BESIDE, &beside);
-        self.record_p99(report::COLD, &cold);
-        self.record_bytes(report::COLD_READ, self.server.read_bytes_of_asked()? - before);
-        Ok(())
+        let megabytes = (self.server.read_bytes_of_asked()? - before) as f64 / 1e6;
+        let [p50, p99, slowest] = [50.0, 99.0, 100.0].map(|q| cold.percentile(q) / 1e3);
+        eprintln!(
+            "large: {}: round {round} of cold gets: median {p50} ms, p99 {p99} ms, slowest {slowest} ms, {megabytes:.0} MB",
+            self.subject.name
+        );
+        Ok([rest.percentile(99.0) / 1e3, beside.percentile(99.0) / 1e3, p99, megabytes])
     }
 
     /// Runs the operation `work` during a load of 500 puts of 12 kB per second, while a lease is kept
