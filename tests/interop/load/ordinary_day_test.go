@@ -8,6 +8,8 @@ package load
 // same time:
 //
 //	ETCH_MEASURE=1 cargo xtask interop --release TestOrdinaryDay -v -ordinary-together -ordinary-programs /tmp/before,etch
+//
+// The program etch:8 is etch with --threads=8. -count repeats the benchmark.
 
 import (
 	"cmp"
@@ -30,7 +32,7 @@ var (
 	ordinaryClientsFlag  = flag.String("ordinary-clients", "10,1000,5000", "the rising numbers of clients of TestOrdinaryDay")
 	ordinaryTimeFlag     = flag.Duration("ordinary-time", 14*time.Second, "how long TestOrdinaryDay measures each row")
 	ordinaryRoutesFlag   = flag.String("ordinary-routes", "direct,proxy", "what the clients of TestOrdinaryDay connect to: direct, gateway, proxy, replicas")
-	ordinaryProgramsFlag = flag.String("ordinary-programs", "", "the programs of TestOrdinaryDay, as names or absolute paths (default etcd, etch, and the released etch if there is one)")
+	ordinaryProgramsFlag = flag.String("ordinary-programs", "", "the programs of TestOrdinaryDay, as names or absolute paths, each with an optional :THREADS (default etcd, etch, and the released etch if there is one)")
 	ordinaryTogetherFlag = flag.Bool("ordinary-together", false, "run the clusters of TestOrdinaryDay at the same time")
 )
 
@@ -147,6 +149,11 @@ func compareOrdinaryDays(t *testing.T, route fleetRoute, programs []string, size
 	plan.route, plan.fronts, plan.connections, plan.users = route, 1, "one", 0
 	var fleets []*fleet
 	for _, program := range programs {
+		plan := plan
+		program, threads, hasThreads := strings.Cut(program, ":")
+		if hasThreads {
+			plan.flags = append(slices.Clone(plan.flags), "--threads="+threads)
+		}
 		fleets = append(fleets, newFleet(t, plan, startFleetCluster(t, plan, copyProgram(t, program), fleetSetup{})))
 	}
 	for _, clients := range sizes {
