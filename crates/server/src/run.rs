@@ -189,13 +189,16 @@ impl Supervisor {
         let stats: Vec<Arc<Stats>> = mailboxes.iter().map(|_| Arc::default()).collect();
         gauges::add_integrity(&self.shared.member, config.integrity.scrub_interval);
         gauges::add_sources(&self.shared, stats.clone());
+        let renewals = Arc::default();
         let new_thread = |number: usize, clients: &Arc<Clients>| {
             let (sender, accepted) = mpsc::unbounded_channel();
             let connections = Arc::new(AtomicUsize::new(0));
             let thread = NetThread {
                 number,
+                serves_peers: number == mailboxes.len() - 1,
                 shared: Arc::clone(&self.shared),
                 apis: Arc::clone(&apis),
+                renewals: Arc::clone(&renewals),
                 mailbox: Arc::clone(&mailboxes[number]),
                 accepted,
                 stats: Arc::clone(&stats[number]),

@@ -22,7 +22,6 @@ func TestRegularRenewals(t *testing.T) {
 	c := harness.RunCluster(t, []string{"etch", "etch", "etch"})
 	c.Lead(t, 0)
 	leader := pb.NewLeaseClient(harness.Dial(t, c.Members[0]))
-	// The streams share a connection, and therefore a network thread.
 	follower := harness.Dial(t, c.Members[1])
 	status := func() *pb.StatusResponse {
 		return harness.OK[*pb.StatusResponse](t)(pb.NewMaintenanceClient(follower).Status(harness.Timeout(), &pb.StatusRequest{}))

@@ -120,8 +120,8 @@ pub struct NetThreadState {
     pub searches: Searches<RangeScan>,
     /// Watch streams that wait to read history.
     pub catch_ups: CatchUps,
-    /// Lease renewals on their way to the leader.
-    pub renewals: RenewalBatcher,
+    /// The lease renewals of all threads, on their way to the leader.
+    pub renewals: Arc<RenewalBatcher>,
     /// Permits for the concurrent renewals that exceed their stream's own share.
     pub extra_renewals: Semaphore,
     /// Large responses that are being sent.
@@ -183,6 +183,7 @@ impl NetThreadState {
         number: usize,
         doorbell: Arc<Doorbell>,
         rpc: Arc<Stats>,
+        renewals: Arc<RenewalBatcher>,
     ) -> Rc<Self> {
         Rc::new_cyclic(|me| Self {
             me: Weak::clone(me),
@@ -203,7 +204,7 @@ impl NetThreadState {
             backlog: Backlog::default(),
             searches: Searches::default(),
             catch_ups: CatchUps::default(),
-            renewals: RenewalBatcher::default(),
+            renewals,
             extra_renewals: Semaphore::new(EXTRA_RENEWALS_MAX),
             large_answers: LargeAnswers::default(),
             cold_reads: ColdReads::default(),
@@ -336,7 +337,7 @@ impl NetThreadState {
         self.catch_ups.run(|token| self.streams.wake(token)).await;
     }
 
-    /// The task that forwards lease renewals to the leader.
+    /// The task of the peers thread that forwards the lease renewals of all threads to the leader.
     pub async fn renewal_task(&self) {
         self.renewals.run(async |ids| leader::renew_batch(&self.member, ids).await).await;
     }

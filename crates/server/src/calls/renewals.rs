@@ -1,4 +1,8 @@
-//! Forwards the lease renewals of all streams of a network thread to the leader, in batches.
+//! Forwards the lease renewals of all streams of a member to the leader, in batches.
+//!
+//! All network threads share one queue, so that the number of requests does not grow with the number
+//! of threads. The peers thread sends the batches, because the load of clients does not delay that
+//! thread. A batch is closed before it is sent, so the leader's answer is never older than a renewal.
 //!
 //! If the leader runs etcd, the renewals are forwarded one by one.
 //!
@@ -16,8 +20,10 @@
 //!
 //! Only the request waits. The leader confirms the renewal as usual, and its answer is passed on at once.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
+use std::collections::HashMap;
 use std::future::pending;
+use std::mem;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -26,13 +32,15 @@ use etch_member::cluster::routes::RENEWALS_PER_BATCH_MAX;
 use etch_rpc::CallInfo;
 use etch_rpc::stop::{Stage, StopSignal};
 use futures_util::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::metadata::Metadata;
 
 /// The most batches that wait for the leader's response. Further renewals form the next batch.
-const BATCHES_IN_FLIGHT_MAX: usize = 4;
+const BATCHES_IN_FLIGHT_MAX: usize = 8;
 /// After this time a batch no longer counts as in flight, because its connection may be dead.
 const STUCK_AFTER: Duration = Duration::from_millis(500);
 /// The most renewals that wait for a batch. Further renewals are forwarded singly.
@@ -50,6 +58,8 @@ type Outcome = Result<Option<i64>, Error>;
 struct Renewal {
     lease: i64,
     reply: oneshot::Sender<Outcome>,
+    /// The runtime of the network thread that waits for the reply.
+    runtime: Handle,
     is_regular: bool,
 }
 
@@ -81,20 +91,28 @@ impl<'a> RenewalStream<'a> {
     fn begin(&self, lease: i64, now: Instant) -> bool {
         self.last.take().is_some_and(|last| {
             let period = now - last.began;
-            last.lease == lease && PERIOD_MIN < period && period < last.ttl / 2
+            let is_periodic = PERIOD_MIN < period && period < last.ttl / 2;
+            self.stop.is_some() && last.lease == lease && is_periodic
         })
     }
 }
 
-/// The queue of renewals for the leader.
+/// The renewals that wait for a batch.
+#[derive(Default)]
+struct Queue {
+    renewals: Vec<Renewal>,
+    /// Whether the queue has a renewal that must not wait.
+    is_urgent: bool,
+    /// The end of an [`UNSUPPORTED_PAUSE`].
+    paused_until: Option<Instant>,
+}
+
+/// The queue of renewals for the leader, which all network threads share.
 #[derive(Default)]
 pub struct RenewalBatcher {
-    queue: RefCell<Vec<Renewal>>,
-    /// Whether the queue has a renewal that must not wait.
-    is_urgent: Cell<bool>,
+    queue: Mutex<Queue>,
     /// Notified when the queue gets its first renewal, or becomes urgent.
     changed: Notify,
-    paused_until: Cell<Option<Instant>>,
 }
 
 impl RenewalBatcher {
@@ -102,23 +120,16 @@ impl RenewalBatcher {
     pub async fn renew(&self, lease: i64, stream: &RenewalStream<'_>) -> Outcome {
         let began = Instant::now();
         let is_regular = stream.begin(lease, began);
-        let queued = self.queue.borrow().len();
-        // Do not wait for room. The renewals of a client that has stopped reading are not polled, so
-        // they would be given the room and never use it.
-        if queued >= QUEUED_MAX || self.paused_until.get().is_some_and(|until| began < until) {
+        let (reply, outcome) = oneshot::channel();
+        if !self.push(Renewal { lease, reply, runtime: Handle::current(), is_regular }, began) {
             self.hurry();
             return Ok(None);
-        }
-        let (reply, outcome) = oneshot::channel();
-        self.queue.borrow_mut().push(Renewal { lease, reply, is_regular });
-        if queued == 0 {
-            self.changed.notify_one();
         }
         let end_wait = async {
             if let Some(stop) = stream.stop.filter(|_| is_regular) {
                 stop.reached(Stage::Finishing).await;
+                self.hurry();
             }
-            self.hurry();
             pending().await
         };
         let ttl = tokio::select! {
@@ -132,29 +143,48 @@ impl RenewalBatcher {
         Ok(ttl)
     }
 
+    /// Adds a renewal to the queue. Returns false if the renewal has to be forwarded singly.
+    fn push(&self, renewal: Renewal, now: Instant) -> bool {
+        let mut queue = self.queue.lock();
+        let queued = queue.renewals.len();
+        // Do not wait for room. The renewals of a client that has stopped reading are not polled, so
+        // they would be given the room and never use it.
+        if queued >= QUEUED_MAX || queue.paused_until.is_some_and(|until| now < until) {
+            return false;
+        }
+        let becomes_urgent = !renewal.is_regular && !mem::replace(&mut queue.is_urgent, true);
+        queue.renewals.push(renewal);
+        drop(queue);
+        if queued == 0 || becomes_urgent {
+            self.changed.notify_one();
+        }
+        true
+    }
+
     /// Ends the wait of the queued renewals.
     fn hurry(&self) {
-        if !self.queue.borrow().is_empty() && !self.is_urgent.replace(true) {
+        let mut queue = self.queue.lock();
+        if !queue.renewals.is_empty() && !mem::replace(&mut queue.is_urgent, true) {
             self.changed.notify_one();
         }
     }
 
     /// Waits for renewals, and takes a batch from the queue. Regular renewals wait until `due`.
     async fn next_batch(&self, due: Instant) -> Vec<Renewal> {
-        while self.queue.borrow().is_empty() {
+        while self.queue.lock().renewals.is_empty() {
             self.changed.notified().await;
         }
-        while !self.is_urgent.get() && Instant::now() < due {
+        while !self.queue.lock().is_urgent && Instant::now() < due {
             let _ = timeout_at(due, self.changed.notified()).await;
         }
-        let mut batch = self.queue.take();
-        let rest = batch.split_off(batch.len().min(RENEWALS_PER_BATCH_MAX));
-        self.is_urgent.set(!rest.is_empty());
-        self.queue.replace(rest);
-        batch
+        let mut queue = self.queue.lock();
+        let len = queue.renewals.len().min(RENEWALS_PER_BATCH_MAX);
+        let rest = queue.renewals.split_off(len);
+        queue.is_urgent = !rest.is_empty();
+        mem::replace(&mut queue.renewals, rest)
     }
 
-    /// Sends batches for as long as the thread lives. `send` has the contract of
+    /// Sends batches, and never returns. Only one thread may call it. `send` has the contract of
     /// [`renew_batch`](etch_member::cluster::leader::renew_batch).
     pub async fn run(&self, send: impl AsyncFn(&[i64]) -> Result<Option<Vec<i64>>, Error>) {
         let in_flight = &Semaphore::new(BATCHES_IN_FLIGHT_MAX);
@@ -175,17 +205,32 @@ impl RenewalBatcher {
                 Err(_) => request.await,
             };
             if response == Ok(None) {
-                self.paused_until.set(Some(Instant::now() + UNSUPPORTED_PAUSE));
+                self.queue.lock().paused_until = Some(Instant::now() + UNSUPPORTED_PAUSE);
             }
-            for (position, renewal) in batch.into_iter().enumerate() {
-                let _ = renewal.reply.send(match &response {
-                    Ok(Some(ttls)) => Ok(ttls.get(position).copied().filter(|ttl| *ttl >= 0)),
-                    Ok(None) => Ok(None),
-                    Err(error) => Err(*error),
-                });
-            }
+            deliver(batch, |position| match &response {
+                Ok(Some(ttls)) => Ok(ttls.get(position).copied().filter(|ttl| *ttl >= 0)),
+                Ok(None) => Ok(None),
+                Err(error) => Err(*error),
+            });
         };
         renewals.for_each_concurrent(None, &forward).await;
+    }
+}
+
+/// Gives each renewal of a batch the outcome for its position. A network thread gets all its replies
+/// in one task, because each reply from another thread would wake it separately.
+fn deliver(batch: Vec<Renewal>, outcome: impl Fn(usize) -> Outcome) {
+    let mut threads = HashMap::new();
+    for (position, Renewal { reply, runtime, .. }) in batch.into_iter().enumerate() {
+        let (_, replies) = threads.entry(runtime.id()).or_insert((runtime, Vec::new()));
+        replies.push((reply, outcome(position)));
+    }
+    for (runtime, replies) in threads.into_values() {
+        runtime.spawn(async move {
+            for (reply, outcome) in replies {
+                let _ = reply.send(outcome);
+            }
+        });
     }
 }
 

@@ -24,6 +24,7 @@ use super::accept::Accepted;
 use super::connection::{self, Connections};
 use super::router::HttpApis;
 use crate::calls::NetThreadState;
+use crate::calls::renewals::RenewalBatcher;
 use crate::shared::Shared;
 
 /// How often the number of open files is checked.
@@ -42,10 +43,14 @@ impl Wake for MailboxWaker {
 pub struct NetThread {
     /// The index of this thread.
     pub number: usize,
+    /// Whether this is the peers thread, which ends after the threads of the clients.
+    pub serves_peers: bool,
     /// The member, and the state for calls.
     pub shared: Arc<Shared>,
     /// The pages, the JSON API and the console.
     pub apis: Arc<HttpApis>,
+    /// The queue of lease renewals for the leader.
+    pub renewals: Arc<RenewalBatcher>,
     /// Receives the node's results.
     pub mailbox: Arc<Mailbox>,
     /// Receives accepted connections.
@@ -69,7 +74,8 @@ impl NetThread {
             let doorbell = Doorbell::new(Arc::new(MailboxWaker(Arc::clone(&self.mailbox))));
             let shared = Arc::clone(&self.shared);
             let stats = Arc::clone(&self.stats);
-            let net = NetThreadState::new(shared, self.number, doorbell, stats);
+            let renewals = Arc::clone(&self.renewals);
+            let net = NetThreadState::new(shared, self.number, doorbell, stats, renewals);
             tokio::select! {
                 biased;
                 () = net.member.lifecycle.halted() => {}
@@ -98,9 +104,11 @@ impl NetThread {
         let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.search_task().await });
         let own = Rc::clone(&net);
-        tasks.spawn_local(async move { own.renewal_task().await });
-        let own = Rc::clone(&net);
         tasks.spawn_local(async move { own.catch_up_task().await });
+        if self.serves_peers {
+            let own = Rc::clone(&net);
+            tasks.spawn_local(async move { own.renewal_task().await });
+        }
         if self.number == 0 {
             // These tasks run once per server, on the first thread.
             tasks.spawn_local(open_files_task(Rc::clone(&net)));

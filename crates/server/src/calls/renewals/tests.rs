@@ -1,12 +1,17 @@
 //! Tests of the batches, and of the rule for regular renewals. The clock is simulated.
 
+use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::{Arc, Barrier};
+use std::thread;
 
 use etch_member::cluster::routes::RENEW_SINGLY;
 use etch_rpc::proxy_notice;
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use http::{HeaderMap, HeaderValue};
+use tokio::runtime::Builder;
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::*;
@@ -40,6 +45,65 @@ async fn many_renewals_share_few_requests_and_each_gets_its_own_ttl() {
     assert!(requests.get() <= BATCHES_IN_FLIGHT_MAX + 1);
 }
 
+#[tokio::test]
+async fn the_renewals_of_all_threads_share_one_request() {
+    const THREADS: i64 = 8;
+    let batcher = Arc::new(RenewalBatcher::default());
+    let queued = Arc::new(Barrier::new(THREADS as usize + 1));
+    let (answered, mut answers) = mpsc::unbounded_channel();
+    for lease in 1..=THREADS {
+        let (batcher, queued, answered) =
+            (Arc::clone(&batcher), Arc::clone(&queued), answered.clone());
+        thread::spawn(move || {
+            Builder::new_current_thread().build().unwrap().block_on(async {
+                let mut renewal = pin!(renew_once(&batcher, lease));
+                let early = renewal.as_mut().now_or_never();
+                queued.wait();
+                assert_eq!(early, None);
+                answered.send((lease, renewal.await)).unwrap();
+            });
+        });
+    }
+    drop(answered);
+    queued.wait();
+    let requests = Cell::new(0);
+    let leader = async |leases: &[i64]| {
+        requests.update(|count| count + 1);
+        Ok(Some(leases.iter().map(|lease| 10 * lease).collect()))
+    };
+    let clients = async {
+        for _ in 0..THREADS {
+            let (lease, outcome) = answers.recv().await.unwrap();
+            assert_eq!(outcome, Ok(Some(10 * lease)));
+        }
+    };
+    tokio::select! {
+        () = batcher.run(leader) => unreachable!(),
+        () = clients => assert_eq!(requests.get(), 1),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_is_not_answered_by_a_request_that_was_sent_before_it() {
+    let batcher = RenewalBatcher::default();
+    // The lease is revoked directly after the first request.
+    let ttl = Cell::new(10);
+    let leader = async |leases: &[i64]| {
+        let ttls = vec![ttl.take(); leases.len()];
+        sleep(ROUND_TRIP).await;
+        Ok(Some(ttls))
+    };
+    let later = async {
+        sleep(ROUND_TRIP / 2).await;
+        renew_once(&batcher, LEASE).await
+    };
+    let outcomes = tokio::select! {
+        () = batcher.run(leader) => unreachable!(),
+        outcomes = join(renew_once(&batcher, LEASE), later) => outcomes,
+    };
+    assert_eq!(outcomes, (Ok(Some(10)), Ok(Some(0))));
+}
+
 #[tokio::test(start_paused = true)]
 async fn batches_on_dead_connections_do_not_block_later_batches() {
     let batcher = RenewalBatcher::default();
@@ -59,8 +123,8 @@ async fn batches_on_dead_connections_do_not_block_later_batches() {
     }
 }
 
-#[test]
-fn a_renewal_does_not_wait_for_room_in_a_full_queue() {
+#[tokio::test]
+async fn a_renewal_does_not_wait_for_room_in_a_full_queue() {
     let batcher = RenewalBatcher::default();
     assert!((0..QUEUED_MAX).all(|_| renew_once(&batcher, 1).now_or_never().is_none()));
     assert_eq!(renew_once(&batcher, 1).now_or_never(), Some(Ok(None)));
@@ -100,7 +164,7 @@ fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-/// A network thread of a follower, and a leader that answers after [`ROUND_TRIP`].
+/// A follower, and a leader that answers after [`ROUND_TRIP`].
 struct Follower {
     batcher: RenewalBatcher,
     call: CallInfo,
@@ -146,7 +210,7 @@ impl Follower {
     /// Sends a batch for another client now, so that the next regular renewal waits as long as possible.
     async fn begin_interval(&self) {
         assert_eq!(renew_once(&self.batcher, OTHER_LEASE).now_or_never(), None);
-        while !self.batcher.queue.borrow().is_empty() {
+        while !self.batcher.queue.lock().renewals.is_empty() {
             tokio::task::yield_now().await;
         }
     }
