@@ -21,7 +21,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - if: vars.DEBIAN_MIRROR == ''
         run: echo "The booted test needs the repository's variable DEBIAN_MIRROR." && exit 1
@@ -29,7 +29,18 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: actions/setup-python@v5
       - run: sudo apt-get update && sudo apt-get install -y busybox-static
-      - run: cargo xtask dist --out dist --busybox /usr/bin/busybox
+      - if: runner.arch == 'X64'
+        uses: actions/setup-go@v5
+        with:
+          go-version-file: tests/interop/go.mod
+          cache: false
+      - if: runner.arch == 'X64'
+        run: |
+          rustup component add llvm-tools
+          cargo xtask train
+          cargo xtask dist --out dist --busybox /usr/bin/busybox --pgo target/pgo/etch.profdata
+      - if: runner.arch != 'X64'
+        run: cargo xtask dist --out dist --busybox /usr/bin/busybox
       - run: dpkg-deb -x dist/etch_*.deb unpacked && cargo xtask smoke unpacked/usr/bin/etch
       - run: for script in tests/compat/*.sh; do ETCH_BIN=unpacked/usr/bin/etch bash "$script"; done
       - uses: actions/upload-artifact@v4

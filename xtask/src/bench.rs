@@ -4,6 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::ensure;
+
 use crate::{cargo, dist, finish, program, target_dir};
 
 /// etcd's official programs: the option that overrides the path, the binary name, and the Go
@@ -18,16 +20,16 @@ const OFFICIAL: [(&str, &str, &str); 3] = [
 pub fn run(root: &Path, mut args: Vec<String>) -> anyhow::Result<()> {
     let target = target_dir(root);
     let asks_only = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h" | "--list"));
+    let pgo = take_pgo(&mut args)?;
     let loader = if args.iter().any(|arg| arg == "--quick") {
         // `--quick` only checks that the benchmark runs, so reuse the debug build of the tests.
         program(root, "etch-bench")?
     } else {
-        cargo(root, &["build", "--quiet", "--release", "--package", "etch-bench"])?;
-        target.join("release").join("etch-bench")
+        optimized_loader(root)?
     };
     if !asks_only {
         if !args.iter().any(|arg| arg == "--etch") {
-            option(&mut args, "--etch", &dist::build(root, None)?);
+            option(&mut args, "--etch", &dist::build(root, None, pgo.as_deref())?);
         }
         for (name, program, package) in OFFICIAL {
             if !args.iter().any(|arg| arg == name) {
@@ -43,6 +45,21 @@ pub fn run(root: &Path, mut args: Vec<String>) -> anyhow::Result<()> {
     finish(bench, "etch-bench")
 }
 
+/// Builds `etch-bench` with optimizations, and returns its path.
+pub fn optimized_loader(root: &Path) -> anyhow::Result<PathBuf> {
+    cargo(root, &["build", "--quiet", "--release", "--package", "etch-bench"])?;
+    Ok(target_dir(root).join("release").join("etch-bench"))
+}
+
+/// Removes `--pgo PATH`, which `etch-bench` does not know, and returns the path.
+fn take_pgo(args: &mut Vec<String>) -> anyhow::Result<Option<PathBuf>> {
+    let Some(at) = args.iter().position(|arg| arg == "--pgo") else { return Ok(None) };
+    ensure!(at + 1 < args.len(), "--pgo needs a value");
+    let has_program = args.iter().any(|arg| arg == "--etch");
+    ensure!(!has_program, "--etch names a program, and --pgo is for building one");
+    Ok(args.drain(at..=at + 1).nth(1).map(PathBuf::from))
+}
+
 fn option(args: &mut Vec<String>, name: &str, path: &Path) {
     args.extend([name.to_owned(), path.display().to_string()]);
 }
@@ -54,4 +71,23 @@ fn official(root: &Path, target: &Path, program: &str, package: &str) -> anyhow:
     go.args(["build", "-o"]).arg(&path).arg(package).current_dir(root.join("tests/interop"));
     finish(go, &format!("go build {package}"))?;
     Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_profile_is_taken_from_the_arguments_and_never_ignored() {
+        let take = |line: &str| {
+            let mut args: Vec<String> = line.split(' ').map(String::from).collect();
+            take_pgo(&mut args).ok().map(|path| (path, args.join(" ")))
+        };
+        assert_eq!(
+            take("--quick --pgo a --list"),
+            Some((Some("a".into()), "--quick --list".into()))
+        );
+        assert_eq!(take("--etch b"), Some((None, "--etch b".into())));
+        assert_eq!((take("--pgo"), take("--pgo a --etch b")), (None, None));
+    }
 }

@@ -31,6 +31,7 @@ cargo xtask CHORE
   interop builds etch and runs the Go tests against it; see `cargo xtask interop --help`
   dist    what is given to users: tarballs, a Debian package, container images; see
           `cargo xtask dist --help`
+  train   makes the profile with which `dist` optimizes a release; see `cargo xtask train --help`
   release what the packages of all processors share: one image, the chart, checksums; see
           `cargo xtask release --help`
   crates  packs and builds the crates that can be published
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
         "generate" => generate(&root),
         "tidy" => tidy::run(&root),
         "dist" => dist::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
+        "train" => dist::pgo::train(&root, &env::args().skip(2).collect::<Vec<_>>()),
         "release" => dist::release::run(&root, &env::args().skip(2).collect::<Vec<_>>()),
         "crates" => crates(&root),
         "platforms" => platforms::run(&root, &env::args().skip(2).collect::<Vec<_>>()),

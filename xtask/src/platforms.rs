@@ -59,7 +59,7 @@ fn type_check(root: &Path, target: &str, package: &str) -> anyhow::Result<()> {
 fn arm64(root: &Path) -> anyhow::Result<()> {
     // Report a missing emulator before the long build.
     dist::command_output(Command::new(QEMU).arg("--version"))?;
-    let program = dist::build(root, Some(ARM64))?;
+    let program = dist::build(root, Some(ARM64), None)?;
 
     // The qemu wrapper preserves `argv[0]`, by which etch selects the tool to run.
     let emulated = target_dir(root).join(ARM64).join("qemu").join("etch");

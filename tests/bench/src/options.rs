@@ -45,6 +45,7 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
   --quick         one round, short loads and small stores: shows that all rows run, not how fast
   --list          the names of the rows and the jobs
   --dir PATH      where the servers' directories are made, on a real disk (target/bench)
+  --pgo PATH      build etch with this profile of `cargo xtask train`, as a release does
   --etch PATH     the programs, where they are not to be built
   --etcd PATH
   --etcdctl PATH

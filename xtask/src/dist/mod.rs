@@ -4,6 +4,7 @@
 mod elf;
 mod image;
 mod packages;
+pub mod pgo;
 mod program;
 pub mod release;
 
@@ -24,11 +25,12 @@ use crate::archive::{Packer, Tar};
 use crate::{cargo, target_dir};
 
 const HELP: &str = "\
-cargo xtask dist [--target TARGET] [--profile NAME] [--busybox PATH] [--out DIR]
+cargo xtask dist [--target TARGET] [--profile NAME | --pgo PATH] [--busybox PATH] [--out DIR]
 cargo xtask dist --bin PATH [--busybox PATH] [--out DIR]
 
   --target TARGET  what to build for, such as aarch64-unknown-linux-gnu (default: this machine)
   --profile NAME   how to build: `dist`, the default, takes long, and `dev` is for trying the packages on x86-64
+  --pgo PATH       optimize for x86-64 with this profile of `cargo xtask train`, and copy it beside the packages
   --bin PATH       pack this program and build none (default: ETCH_BIN, if set and nothing is said of a build). In
                    an image it has to be a static one, as this command builds it
   --busybox PATH   the shell of the second image: static, and for the same processor (default: /bin/busybox,
@@ -49,6 +51,7 @@ const BUSYBOX: &str = "/bin/busybox";
 struct Options {
     target: Option<String>,
     profile: Option<String>,
+    pgo: Option<PathBuf>,
     bin: Option<PathBuf>,
     busybox: Option<PathBuf>,
     out: Option<PathBuf>,
@@ -73,9 +76,13 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Builds the program that ships, and gives its path. Without a target it is for this machine.
-pub fn build(root: &Path, target: Option<&str>) -> anyhow::Result<PathBuf> {
-    program::build(root, target, PROFILE)
+/// Builds the program that ships, and gives its path. Without a target it is for this machine. `pgo`
+/// names a profile of `cargo xtask train`.
+pub fn build(root: &Path, target: Option<&str>, pgo: Option<&Path>) -> anyhow::Result<PathBuf> {
+    match pgo {
+        Some(path) => pgo::build(root, target, &read(path)?),
+        None => program::build(root, target, PROFILE, &[]),
+    }
 }
 
 /// Builds all tarballs, packages and images for one architecture.
@@ -84,12 +91,11 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
         print!("{HELP}");
         return Ok(());
     };
-    let bin = match options.bin {
-        Some(bin) => bin,
-        None => {
-            let profile = options.profile.as_deref().unwrap_or(PROFILE);
-            program::build(root, options.target.as_deref(), profile)?
-        }
+    let target = options.target.as_deref();
+    let bin = match (options.bin, &options.profile) {
+        (Some(bin), _) => bin,
+        (None, Some(profile)) => program::build(root, target, profile, &[])?,
+        (None, None) => build(root, target, options.pgo.as_deref())?,
     };
     let program = Program::of(&bin)?;
     let processor = program.elf.processor;
@@ -106,6 +112,9 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let run = Run::new(root, time(root));
     let licenses = licenses(root)?;
     let name = format!("etch-{VERSION}-linux-{}", processor.rust);
+    if let Some(path) = &options.pgo {
+        write(&out.join(format!("{name}.profdata")), &read(path)?)?;
+    }
     for (items, about, name) in [
         (
             packages::items(root, &program, &speaker, &licenses)?,
@@ -158,6 +167,7 @@ fn options(args: &[String]) -> anyhow::Result<Option<Options>> {
         match arg.as_str() {
             "--target" => options.target = Some(value()?.clone()),
             "--profile" => options.profile = Some(value()?.clone()),
+            "--pgo" => options.pgo = Some(value()?.into()),
             "--bin" => options.bin = Some(value()?.into()),
             "--busybox" => options.busybox = Some(value()?.into()),
             "--out" => options.out = Some(value()?.into()),
@@ -165,9 +175,12 @@ fn options(args: &[String]) -> anyhow::Result<Option<Options>> {
             other => bail!("unknown flag `{other}`\n\n{HELP}"),
         }
     }
-    let builds = options.target.is_some() || options.profile.is_some();
+    if options.pgo.is_some() && options.profile.is_some() {
+        bail!("--pgo fits only the default build, so it cannot be combined with --profile");
+    }
+    let builds = options.target.is_some() || options.profile.is_some() || options.pgo.is_some();
     if builds && options.bin.is_some() {
-        bail!("--bin names a program, and --target and --profile are for building one");
+        bail!("--bin names a program, and --target, --profile and --pgo are for building one");
     }
     if !builds && options.bin.is_none() {
         options.bin = env::var_os("ETCH_BIN").map(PathBuf::from);

@@ -48,8 +48,14 @@ impl Program {
     }
 }
 
-/// Builds the program in a profile and gives its path. Without a target it is for this machine.
-pub fn build(root: &Path, target: Option<&str>, profile: &str) -> anyhow::Result<PathBuf> {
+/// Builds the program in a Cargo profile and gives its path. Without a target it is for this machine.
+/// If there are `rustflags`, all crates get them instead of the user's flags.
+pub fn build(
+    root: &Path,
+    target: Option<&str>,
+    profile: &str,
+    rustflags: &[&str],
+) -> anyhow::Result<PathBuf> {
     let processor = match target {
         None => env::consts::ARCH,
         Some(target) => target
@@ -67,6 +73,9 @@ pub fn build(root: &Path, target: Option<&str>, profile: &str) -> anyhow::Result
         if !is_own && env::var_os(&linker).is_none() {
             build.env(linker, compiler);
         }
+    }
+    if !rustflags.is_empty() {
+        build.env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));
     }
     // Pass `crt-static` only to the final crate, so that dependencies compile as usual and build
     // scripts stay dynamically linked.
