@@ -1,6 +1,6 @@
 package tools
 
-// The files of `etch certs` in a cluster of etch and etcd. Not here: its commands (crates/etch/tests/first_hour.rs).
+// The files of `etch certs` in a cluster of etch and etcd. Not here: its commands (crates/etch/tests/it/first_hour.rs).
 
 import (
 	"strings"

@@ -136,13 +136,9 @@ func TestTopInAnUpgrade(t *testing.T) {
 		defer openWatchers(t, clientFrom(t, "127.0.0.7", clientv3.Config{Endpoints: []string{s.Endpoint()}}), "key", 3)()
 	}
 	old, both := c.Members[0].Endpoint(), strings.Join(c.Endpoints(), ",")
-	ofOld, ofBoth := "?", "3+"
-	if strings.Contains(harness.NewOperator(t, old).Run("top --interval=0 -w json"), "has_costs") {
-		ofOld, ofBoth = "3", "6"
-	}
 	const flags = "--interval=0 --sort=watchers --filter=127.0.0.7"
-	awaitFirst(t, old, flags, map[string]string{"WATCHERS": ofOld})
-	awaitFirst(t, both, flags, map[string]string{"WATCHERS": ofBoth})
+	awaitFirst(t, old, flags, map[string]string{"WATCHERS": "3"})
+	awaitFirst(t, both, flags, map[string]string{"WATCHERS": "6"})
 	released := exec.Command(harness.Programs[harness.ReleasedEtch], "ctl", "top", "--interval=0", "--endpoints="+both)
 	if out, err := released.CombinedOutput(); err != nil || !strings.Contains(string(out), "127.0.0.7") {
 		t.Errorf("the earlier etchctl: %v: %s", err, out)
