@@ -119,10 +119,14 @@ func (row overloadRow) measure(t *testing.T) string {
 		t.Logf("%s: %d clients, %d gRPC connections, %.1f times the capacity, %.0f %% successes\n%s",
 			crowd.name, crowd.clients, len(crowd.connections), begun, 100*succeeded, crowd.describe())
 	}
+	elections := c.Status(t, admin, follower).RaftTerm - term
+	if elections > 0 {
+		t.Logf("the log of the first leader ends with:\n%s", c.Members[c.leader].Log.Tail())
+	}
 	seconds := func(nanos *atomic.Int64) float64 { return time.Duration(nanos.Load()).Seconds() }
 	return fmt.Sprintf("| %s | %g | %s | %s | %.1f times | %.0f %% | %s | %d of %d | %d | %.2f s | %.2f s | %.2f s | %.2f cores | %.2f s |\n",
 		row.name, row.cores, row.program, strings.Join(capacities, ", "), offered, 100*successes, recoveryTime(crowds),
-		other.lostLeases.Load(), bystanderLeases, c.Status(t, admin, follower).RaftTerm-term,
+		other.lostLeases.Load(), bystanderLeases, elections,
 		seconds(&other.get), seconds(&other.txn), seconds(&other.renewal), used.Seconds()/overloadTimeFlag.Seconds(), seconds(&other.lag))
 }
 
