@@ -184,6 +184,33 @@ func TestRenewalsPassTheWritesOfAProxy(t *testing.T) {
 	}
 }
 
+// A load balancer refuses the proxy's second connection, or leads it to an empty cluster.
+func TestRenewalsOfAProxyNeedNoSecondConnection(t *testing.T) {
+	t.Parallel()
+	s, direct := harness.Etch(t)
+	empty, _ := harness.Etch(t)
+	for name, second := range map[string]string{"refused": "", "another cluster": empty.Endpoint()} {
+		t.Run(name, func(t *testing.T) {
+			var connections atomic.Int32
+			relay := harness.StartRelay(t, harness.AnyPort, func(harness.RelayClient) harness.RelayRoute {
+				if connections.Add(1) == 1 {
+					return harness.RelayRoute{Target: s.Endpoint()}
+				}
+				return harness.RelayRoute{Target: second}
+			})
+			proxy := harness.StartGrpcProxy(t, "--endpoints="+relay.Addr, "--threads=1")
+			client := harness.OpenClient(t, clientv3.Config{Endpoints: []string{proxy.Addr}})
+			lease := clientv3.LeaseID(harness.NewLease(t, direct, 600))
+			harness.PutAll(t, client, "connected=")
+			harness.Until(t, "the proxy has given up a second connection", harness.Holds(func() bool {
+				hasGivenUp := connections.Load() > 2
+				harness.OK[*clientv3.LeaseKeepAliveResponse](t)(client.KeepAliveOnce(harness.Timeout(), lease))
+				return hasGivenUp
+			}))
+		})
+	}
+}
+
 // A member cannot see a proxy's JSON client leave. If that client's write waited, a newer write could pass it.
 func TestWaitingWritesIncludeNoneOfAProxysJSONClient(t *testing.T) {
 	t.Parallel()

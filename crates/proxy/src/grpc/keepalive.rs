@@ -1,8 +1,6 @@
 //! Lease renewals. A thread's clients with the same token share one stream to the cluster. Only
 //! renewals that a client waits for are sent, so the lease of a silent client expires in time.
 //!
-//! The streams have their own connections to the members, so that no renewal waits behind other calls.
-//!
 //! A follower of etcd forwards the renewals of a stream to the leader one at a time. If renewals
 //! queue up, they are therefore spread over several parallel streams.
 
@@ -25,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::Proxy;
 use super::metadata::{self, Forwarded};
 use super::threads::Counters;
-use super::upstream::{Health, Link, Upstream, is_members_fault, stream_status};
+use super::upstream::{Link, RenewalLinks, is_members_fault, stream_status};
 use super::watch::Caller;
 
 /// The maximum number of unanswered lease renewals of one client stream. At the limit, the proxy
@@ -50,17 +48,8 @@ const WIDTH_LIFETIME: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct SharedStreams {
     streams: RefCell<HashMap<Caller, (Rc<SharedStream>, AbortHandle)>>,
-    upstream: OnceCell<Rc<Upstream>>,
-}
-
-/// Returns the thread's links for renewals. The first call begins to connect them.
-fn own_upstream(proxy: &Proxy) -> &Upstream {
-    proxy.renewals.upstream.get_or_init(|| {
-        let upstream = proxy.upstream.sibling();
-        let endpoints = proxy.shared.endpoints.subscribe();
-        tokio::task::spawn_local(Rc::clone(&upstream).follow(endpoints, false));
-        upstream
-    })
+    /// Connected at the thread's first renewal.
+    links: OnceCell<RenewalLinks>,
 }
 
 #[derive(Default)]
@@ -264,11 +253,12 @@ impl Drop for Calls<'_> {
 
 impl SharedStream {
     async fn run(self: Rc<Self>, proxy: Rc<Proxy>, caller: Caller) {
-        let upstream = own_upstream(&proxy);
+        let start = || RenewalLinks::start(&proxy.upstream, proxy.shared.endpoints.subscribe());
+        let links = proxy.renewals.links.get_or_init(start);
         let mut width = 1;
         loop {
-            let link = match upstream.link().await {
-                Ok(link) => link,
+            let (link, replaced) = match links.link().await {
+                Ok(chosen) => chosen,
                 Err(status) => {
                     self.end_all(&status);
                     continue;
@@ -277,16 +267,13 @@ impl SharedStream {
             let calls = Calls::open(&link, &caller, width, &proxy.counters);
             let ended = tokio::select! {
                 ended = self.session(calls) => ended,
-                () = upstream.until_replaced(&link, Health::Serving, Duration::ZERO) => continue,
+                () = replaced => continue,
             };
             match ended {
                 Ok(needed) => width = needed,
                 Err(status) => {
                     link.note(&status);
-                    // The links for renewals may still be connecting.
-                    let has_other_member = upstream.healthy() > 0
-                        || proxy.upstream.has_healthy_other_than(&link.address);
-                    if !self.refuse(&status, has_other_member) {
+                    if !self.refuse(&status, links.has_healthy()) {
                         sleep(BACKOFF).await;
                     }
                 }

@@ -9,6 +9,7 @@ mod connection;
 mod health;
 mod json_write;
 mod link;
+mod renewal_links;
 mod supervise;
 
 use std::cell::{Cell, RefCell};
@@ -34,6 +35,7 @@ use cluster_id::ClusterIds;
 pub(super) use health::Health;
 pub(super) use json_write::is_write;
 pub(super) use link::Link;
+pub(super) use renewal_links::RenewalLinks;
 
 /// How long calls and watches stay on a member without a leader. An election is no reason to move.
 pub(super) const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
@@ -53,6 +55,8 @@ pub(super) struct Upstream {
     /// The links, sorted by address so that the same endpoint comes first on all threads.
     links: RefCell<Vec<Rc<Link>>>,
     cluster_ids: Rc<RefCell<ClusterIds>>,
+    /// Whether the answers on these links decide which cluster the proxy serves.
+    chooses_cluster: bool,
     turn: Cell<usize>,
     changed: Rc<Notify>,
 }
@@ -144,20 +148,9 @@ impl Upstream {
             log,
             links: <_>::default(),
             cluster_ids: <_>::default(),
+            chooses_cluster: true,
             turn: Cell::new(0),
             changed: Rc::default(),
-        })
-    }
-
-    /// Creates a second set of links to the same cluster, with its own connections and health checks.
-    pub(super) fn sibling(&self) -> Rc<Self> {
-        Rc::new(Self {
-            config: Arc::clone(&self.config),
-            log: self.log.clone(),
-            links: <_>::default(),
-            cluster_ids: Rc::clone(&self.cluster_ids),
-            turn: Cell::new(0),
-            changed: Rc::clone(&self.changed),
         })
     }
 
@@ -325,11 +318,6 @@ impl Upstream {
     /// Returns the number of healthy endpoints, as defined by `Link::is_healthy`.
     pub(super) fn healthy(&self) -> usize {
         self.links.borrow().iter().filter(|link| link.is_healthy()).count()
-    }
-
-    /// Returns whether an endpoint with another address is healthy.
-    pub(super) fn has_healthy_other_than(&self, address: &Address) -> bool {
-        self.links.borrow().iter().any(|link| link.is_healthy() && link.address != *address)
     }
 
     /// Waits until the list of healthy endpoints differs from `known`, and returns the new list.

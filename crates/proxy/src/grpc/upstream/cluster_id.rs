@@ -84,7 +84,7 @@ impl Upstream {
     /// Records the cluster ID of a link whose member has just answered.
     pub(super) fn record_cluster(&self, link: &Link) {
         let identity = link.identity.get();
-        let Some(id) = identity.cluster_id else { return };
+        let Some(id) = identity.cluster_id.filter(|_| self.chooses_cluster) else { return };
         let now = Instant::now();
         if self.cluster_ids.borrow_mut().record(&link.address, id, identity.revision, now) {
             self.changed.notify_waiters();
