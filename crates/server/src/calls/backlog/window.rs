@@ -14,8 +14,8 @@ const SIZE_MIN: u64 = 64 << 10;
 const SIZE_INITIAL: u64 = 1 << 20;
 /// The window grows to at most this multiple of the bytes that were really in flight.
 const GROWTH_MAX: f64 = 4.0;
-/// After this time without a new write, one more may start. The writes in the window may have been lost on their way
-/// to the leader.
+/// After this time without a new write, or twice the last latency if that is longer, one more write may start. The
+/// writes in the window may have been lost on their way to the leader.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The bytes of large writes that one network thread may have in flight.
@@ -28,6 +28,8 @@ pub struct Window {
     sent_at: Instant,
     /// `None` until a write has succeeded.
     idle_latency: Option<Duration>,
+    /// The duration of the last write that has succeeded.
+    last_latency: Duration,
 }
 
 /// A write in flight.
@@ -44,14 +46,22 @@ pub struct Sent {
 impl Default for Window {
     fn default() -> Self {
         let sent_at = Instant::now();
-        Self { size: SIZE_INITIAL, sent: 0, ended: 0, sent_at, idle_latency: None }
+        Self {
+            size: SIZE_INITIAL,
+            sent: 0,
+            ended: 0,
+            sent_at,
+            idle_latency: None,
+            last_latency: Duration::ZERO,
+        }
     }
 }
 
 impl Window {
     /// Whether another write may start, whatever its size.
     pub fn has_room(&self, now: Instant) -> bool {
-        self.sent - self.ended < self.size || now - self.sent_at >= PROBE_INTERVAL
+        self.sent - self.ended < self.size
+            || now - self.sent_at >= PROBE_INTERVAL.max(2 * self.last_latency)
     }
 
     /// Records the start of a write.
@@ -71,14 +81,20 @@ impl Window {
         if has_succeeded {
             let earlier = self.idle_latency.filter(|_| !was_alone);
             self.idle_latency = Some(earlier.map_or(took, |earlier| earlier.min(took)));
+            self.last_latency = took;
         }
         let idle_latency = self.idle_latency.unwrap_or_default();
         let target = DELAY_TARGET + idle_latency;
         // A write that has not queued at all doubles the window, also if the cluster is much slower than the target.
         let least = if took <= idle_latency * 9 / 8 { 2.0 } else { 0.0 };
         let factor = target.div_duration_f64(took).min(GROWTH_MAX).max(least);
-        let fitting = ((write.ahead + write.len) as f64 * factor) as u64;
-        self.size = fitting.max(if took <= target { self.size } else { SIZE_MIN });
+        // The last write may exceed the window, so a window that must shrink leaves that write out.
+        let (in_flight, least_size) = if took <= target {
+            (write.ahead + write.len, self.size)
+        } else {
+            (write.ahead, SIZE_MIN)
+        };
+        self.size = ((in_flight as f64 * factor) as u64).max(least_size);
         took
     }
 }
@@ -91,9 +107,10 @@ mod tests {
 
     const LEN: u64 = 10_000;
 
-    /// Keeps the window full for 20 s. The cluster needs `each` for a write, and then a `delay` that it has for all
-    /// writes at once. Returns the share of its capacity that was used in the last 10 s, and the longest latency.
-    fn saturate(window: &mut Window, each: Duration, delay: Duration) -> (f64, Duration) {
+    /// Keeps the window full for 20 s, with writes of `len` bytes. The cluster needs `each` for a write, and then a
+    /// `delay` that it has for all writes at once. Returns the share of its capacity that was used in the last 10 s,
+    /// and the longest latency.
+    fn saturate(window: &mut Window, len: u64, each: Duration, delay: Duration) -> (f64, Duration) {
         let began = window.sent_at;
         let (mut now, mut busy_until) = (began, began);
         let mut in_flight = VecDeque::new();
@@ -101,10 +118,13 @@ mod tests {
         while now - began < Duration::from_secs(20) {
             while window.has_room(now) {
                 busy_until = busy_until.max(now) + each;
-                in_flight.push_back((busy_until + delay, window.send(now, LEN)));
+                in_flight.push_back((busy_until + delay, window.send(now, len)));
             }
-            let (ends, write) = in_flight.pop_front().expect("a write");
-            now = ends;
+            // The backlog also looks for room at each sweep.
+            now = in_flight[0].0.min(now + Duration::from_millis(50));
+            let Some((_, write)) = in_flight.pop_front_if(|(ends, _)| *ends <= now) else {
+                continue;
+            };
             let took = window.end(now, write, true);
             if now - began >= Duration::from_secs(10) {
                 (writes, longest) = (writes + 1, longest.max(took));
@@ -116,16 +136,20 @@ mod tests {
 
     #[test]
     fn the_window_uses_the_capacity_and_bounds_the_latency() {
-        // One window meets a cluster that becomes slower, faster, and more distant.
-        let mut window = Window::default();
-        for (each_us, delay_ms) in [(5000, 1), (20_000, 1), (100, 1), (200, 160), (200, 600)] {
-            let (each, delay) = (Duration::from_micros(each_us), Duration::from_millis(delay_ms));
-            let (used, longest) = saturate(&mut window, each, delay);
-            assert!(used > 0.95, "{each:?}, {delay:?}: {used}");
-            assert!(
-                longest < Duration::from_millis(700) + 2 * delay,
-                "{each:?}, {delay:?}: {longest:?}"
-            );
+        for len in [LEN, 10 * LEN, 100 * LEN] {
+            // One window meets a cluster that becomes slower, faster, and more distant.
+            let mut window = Window::default();
+            for (each_us, delay_ms) in
+                [(5000, 1), (20_000, 1), (100, 1), (200, 160), (200, 600), (1000, 1), (5000, 300)]
+            {
+                let each =
+                    Duration::from_micros(each_us * len / LEN).min(Duration::from_millis(100));
+                let delay = Duration::from_millis(delay_ms);
+                let (used, longest) = saturate(&mut window, len, each, delay);
+                assert!(used > 0.95, "{len}, {each:?}, {delay:?}: {used}");
+                let bound = Duration::from_millis(700) + 2 * delay;
+                assert!(longest < bound, "{len}, {each:?}, {delay:?}: {longest:?}");
+            }
         }
     }
 
