@@ -19,9 +19,10 @@ use crate::convert;
 use crate::node::Node;
 use crate::observer;
 use crate::parts::{Arrival, Backlog, Origin, Queued};
-use crate::replica::{DropReason, Follower};
+use crate::replica::DropReason;
 use crate::tuning::{
-    BATCH_BYTES_MAX, LATE_RESULT_TIMEOUT_MS, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
+    BATCH_BYTES_MAX, FEED_PROPOSAL_BYTES_MAX, LATE_RESULT_TIMEOUT_MS, PENDING_PROPOSALS_MAX,
+    UNCOMMITTED_BYTES_MAX,
 };
 use crate::{CallState, Caller, Milestone};
 
@@ -133,7 +134,8 @@ impl<T: Caller> Node<T> {
         // raft would drop the new change. A follower may already have answered the previous change.
         let awaits_apply = self.raft.is_leader() && self.raft.has_unapplied_change();
         let may_leave = |entry: &Entry| !awaits_apply || entry.entry_type == EntryType::EntryNormal;
-        let bytes_max = self.follower.as_ref().map_or(BATCH_BYTES_MAX, Follower::room);
+        let bytes_max =
+            if self.follower.is_some() { FEED_PROPOSAL_BYTES_MAX } else { BATCH_BYTES_MAX };
         let holds_callers = self.awaits_lost_proposals();
         let mut held = Vec::new();
         while bytes < bytes_max

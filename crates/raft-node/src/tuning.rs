@@ -104,16 +104,9 @@ pub const PEER_READS_MAX: usize = 4096;
 /// How long a source keeps log entries in memory for a read replica whose connection has closed.
 /// The same time applies after the source has started.
 pub const FEED_RETENTION_MS: u64 = 10_000;
-/// The first and smallest size of a replica's window for proposals (see `replica/window.rs`).
-pub const FEED_WINDOW_BYTES_MIN: usize = 256 << 10;
-/// The largest size of that window. This much can wait in a socket if the link suddenly slows down.
-pub const FEED_WINDOW_BYTES_MAX: usize = 2 << 20;
-/// The window grows to the bytes that the source confirms in this time, including the round trip.
-pub const FEED_WINDOW_TIME_MS: u64 = 1000;
-/// The window returns to its smallest size this long after its last measurement.
-pub const FEED_WINDOW_RESET_MS: u64 = 10_000;
-/// A source confirms a replica's proposals when this many bytes of them have left its queue.
-pub const FEED_CONFIRM_BYTES_MIN: usize = FEED_WINDOW_BYTES_MIN / 4;
+/// A replica sends no proposals while this many bytes of proposals are unacknowledged. Further
+/// proposals wait in its queue, where they are dropped when their calls end, and not in a socket.
+pub const FEED_PROPOSAL_BYTES_MAX: usize = 256 << 10;
 /// A source logs the proposals that it has dropped at most once in this time.
 pub const FEED_DROP_REPORT_INTERVAL_MS: u64 = 10_000;
 /// The maximum number of a replica's confirmed read indexes that wait to be applied on the source.

@@ -18,7 +18,7 @@ use crate::output::Output;
 use crate::parts::Arrival;
 use crate::policy::send_window::SendWindow;
 use crate::reads::{PeerRead, Requester};
-use crate::tuning::{FEED_CONFIRM_BYTES_MIN, FEED_READS_MAX, FEED_RETENTION_MS};
+use crate::tuning::{FEED_PROPOSAL_BYTES_MAX, FEED_READS_MAX, FEED_RETENTION_MS};
 use crate::{Caller, convert, wire};
 
 /// The state of the read replicas that follow this node, by connection number (link).
@@ -262,7 +262,7 @@ impl<T: Caller> Node<T> {
         // Confirm only the proposals that have left the queue, forwarded or dropped. Further
         // proposals then wait in the replica, which knows when their calls end.
         let left = feed.unconfirmed.saturating_sub(self.proposals.bytes_of_link(link));
-        if left >= FEED_CONFIRM_BYTES_MIN {
+        if left >= FEED_PROPOSAL_BYTES_MAX / 4 {
             feed.unconfirmed -= left;
             send(Message::Received(left));
         }

@@ -6,10 +6,9 @@ use etch_api::pb::raftpb;
 use raft::eraftpb::{self, MessageType};
 
 use super::message::{End, Message, Resume, hash};
-use super::window::ProposalWindow;
 use crate::comparison::digests_to_compare;
 use crate::node::Node;
-use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS};
+use crate::tuning::{FEED_ACK_BYTES, FEED_ACK_MESSAGES, FEED_ACK_TICKS, FEED_PROPOSAL_BYTES_MAX};
 use crate::{Caller, wire};
 
 /// A placeholder leader id for appends while no leader is known. Raft is told to forget the id
@@ -34,7 +33,8 @@ struct SourceLink {
     /// Whether a large message from the source has been partially received.
     is_receiving: bool,
     has_sent_entries: bool,
-    window: ProposalWindow,
+    /// Bytes of proposals that were sent to the source and are not yet acknowledged.
+    proposed: usize,
     /// The earliest `Arrival::undelayed_arrival_ms` among the forwarded proposals that are about to be sent.
     oldest_arrival_ms: Option<u64>,
     /// The `proposal_term` of this source's last heartbeat.
@@ -81,12 +81,7 @@ impl Follower {
     /// Whether the replica may send more proposals to its source. False without a source, and while
     /// too many bytes of proposals are unacknowledged.
     pub fn has_room(&self) -> bool {
-        self.room() > 0
-    }
-
-    /// How many more bytes of proposals the replica may send to its source.
-    pub fn room(&self) -> usize {
-        self.source.as_ref().map_or(0, |source| source.window.room())
+        self.source.as_ref().is_some_and(|source| source.proposed < FEED_PROPOSAL_BYTES_MAX)
     }
 
     /// Whether the source has reported that it cannot reach the leader. Proposals then wait in the
@@ -153,7 +148,7 @@ impl<T: Caller> Node<T> {
                 self.append(leader, term, entries)
             }
             Message::Received(bytes) => {
-                source.window.confirmed(self.now_ms, bytes);
+                source.proposed = source.proposed.saturating_sub(bytes);
                 Ok(())
             }
             Message::ReadIndex(id, index) => {
@@ -203,7 +198,6 @@ impl<T: Caller> Node<T> {
         };
         source.silent_ticks += 1;
         source.unacknowledged.ticks += 1;
-        source.window.tick(self.now_ms);
         if source.silent_ticks >= ticks_max {
             let link = source.link;
             self.end_link(link, "no news of a leader within the election timeout".into());
@@ -238,9 +232,7 @@ impl<T: Caller> Node<T> {
             MessageType::MsgPropose => {
                 let bound_to = Some(message.term).filter(|term| *term != 0);
                 let entries = wire::to_peer(message).entries;
-                source
-                    .window
-                    .sent(self.now_ms, entries.iter().map(|entry| entry.data().len()).sum());
+                source.proposed += entries.iter().map(|entry| entry.data().len()).sum::<usize>();
                 Some(Message::Propose { time_ms, bound_to, entries })
             }
             MessageType::MsgReadIndex => {

@@ -16,7 +16,6 @@ mod follow;
 mod message;
 mod sources;
 mod transit;
-mod window;
 
 pub use self::drops::DropReason;
 pub(crate) use self::feeds::Feeds;

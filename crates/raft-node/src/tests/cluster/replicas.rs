@@ -4,7 +4,7 @@ use etch_state::digest::Digest;
 
 use super::*;
 use crate::replica::{DropReason, End, Heartbeat, Message as Link, Resume, hash};
-use crate::tuning::{FEED_DROP_REPORT_INTERVAL_MS, FEED_RETENTION_MS, FEED_WINDOW_BYTES_MIN};
+use crate::tuning::{FEED_DROP_REPORT_INTERVAL_MS, FEED_PROPOSAL_BYTES_MAX, FEED_RETENTION_MS};
 
 impl World {
     /// A replica that follows a source on link 1.
@@ -108,7 +108,7 @@ impl Relay {
 
     /// Delivers a proposal of the size of the window, which was sent `age_ms` ago.
     fn propose(&mut self, age_ms: u64) {
-        let entries = vec![put_entry(FEED_WINDOW_BYTES_MIN)];
+        let entries = vec![put_entry(FEED_PROPOSAL_BYTES_MAX)];
         let time_ms = self.0.now_ms - age_ms;
         self.0.hear_replica(2, Link::Propose { time_ms, bound_to: None, entries });
     }
@@ -122,7 +122,7 @@ impl Relay {
     }
 
     fn open_window(&mut self) {
-        self.0.hear_replica(1, Link::Received(put_entry(FEED_WINDOW_BYTES_MIN).data().len()));
+        self.0.hear_replica(1, Link::Received(put_entry(FEED_PROPOSAL_BYTES_MAX).data().len()));
     }
 
     /// How many proposals the relay has forwarded, and how many it has confirmed, since the last call.
@@ -135,7 +135,7 @@ impl Relay {
                 _ => {}
             }
         }
-        let size = put_entry(FEED_WINDOW_BYTES_MIN).data().len();
+        let size = put_entry(FEED_PROPOSAL_BYTES_MAX).data().len();
         assert_eq!(confirmed % size, 0);
         (forwarded, confirmed / size)
     }
@@ -457,8 +457,6 @@ fn proposals_beyond_the_window_wait_in_the_replica_where_they_can_be_canceled() 
     (0..200).for_each(|caller| replica.put(&key, caller));
     for round in 0..4 {
         replica.settle();
-        // The source needs more than a second for each window, so the window does not grow.
-        replica.now_ms += 400;
         CANCELED.with_borrow_mut(|canceled| canceled.extend([199]));
         let mut bytes = 0;
         for (link, message) in replica.out.links.drain(..) {
@@ -466,7 +464,7 @@ fn proposals_beyond_the_window_wait_in_the_replica_where_they_can_be_canceled() 
             bytes += entries.len() * key.len();
             source.hear_replica(link, Link::Propose { time_ms: source.now_ms, bound_to, entries });
         }
-        assert!(bytes <= FEED_WINDOW_BYTES_MIN + key.len(), "{bytes} bytes in round {round}");
+        assert!(bytes <= FEED_PROPOSAL_BYTES_MAX + key.len(), "{bytes} bytes in round {round}");
         source.settle();
         for (link, message) in source.out.links.drain(..) {
             if matches!(message, Link::Received(_)) {
@@ -475,26 +473,6 @@ fn proposals_beyond_the_window_wait_in_the_replica_where_they_can_be_canceled() 
         }
     }
     assert_eq!(source.revision(), 1 + 199);
-}
-
-#[test]
-fn a_burst_fills_a_window_that_doubles_while_the_source_confirms_it_quickly() {
-    let mut replica = World::replica();
-    let key = "k".repeat(4000);
-    replica.settle();
-    (0..500).for_each(|caller| replica.put(&key, caller));
-    replica.turn();
-    let windows = [(); 3].map(|()| {
-        let entries = replica.out.links.drain(..).flat_map(|(_, message)| match message {
-            Link::Propose { entries, .. } => entries,
-            _ => Vec::new(),
-        });
-        let bytes = entries.map(|entry| entry.data().len()).sum();
-        replica.now_ms += 80;
-        replica.hear_replica(1, Link::Received(bytes));
-        bytes / FEED_WINDOW_BYTES_MIN
-    });
-    assert_eq!(windows, [1, 2, 4]);
 }
 
 #[test]
