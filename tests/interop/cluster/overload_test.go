@@ -188,7 +188,7 @@ func TestRenewalsPassTheWritesOfAProxy(t *testing.T) {
 func TestRenewalsOfAProxyNeedNoSecondConnection(t *testing.T) {
 	t.Parallel()
 	s, direct := harness.Etch(t)
-	empty, _ := harness.Etch(t)
+	empty, _ := harness.Etch(t, "--initial-cluster-token=another")
 	for name, second := range map[string]string{"refused": "", "another cluster": empty.Endpoint()} {
 		t.Run(name, func(t *testing.T) {
 			var connections atomic.Int32
