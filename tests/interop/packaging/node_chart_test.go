@@ -122,7 +122,7 @@ func (r *nodeRelease) imageTag() string {
 func (r *nodeRelease) movesFromBitnami() {
 	r.m1.must("ctr -n k8s.io images import etcd-image.tar && ctr -n k8s.io images tag " + nodeEtcdImage + " docker.io/bitnamilegacy/etcd:3.6.4")
 	// The node has one core, which the default requests of three pods exceed.
-	r.must(fmt.Sprintf("helm install shop %s -f %s --set cpuRequest=50m,replicaCount=3,auth.rbac.rootPassword=secret,podLabels.of=bitnami,"+
+	r.must(fmt.Sprintf("helm install shop %s -f %s --set cpuRequest=50m,replicaCount=3,auth.rbac.rootPassword=secret,podLabels.app\\\\.kubernetes\\\\.io/instance=shop,"+
 		"customReadinessProbe.httpGet.path=/readyz,customReadinessProbe.httpGet.port=2379,customReadinessProbe.timeoutSeconds=10",
 		harness.OK[string](r.t)(filepath.Abs("testdata/bitnami")), r.values))
 	r.must("kubectl delete pvc shop-etcd-snapshotter")
