@@ -84,6 +84,7 @@ impl Upstream {
     /// Records the cluster ID of a link whose member has just answered.
     pub(super) fn record_cluster(&self, link: &Link) {
         let identity = link.identity.get();
+        link.checked_cluster.set(identity.cluster_id);
         let Some(id) = identity.cluster_id.filter(|_| self.chooses_cluster) else { return };
         let now = Instant::now();
         if self.cluster_ids.borrow_mut().record(&link.address, id, identity.revision, now) {
@@ -104,7 +105,10 @@ impl Upstream {
     /// Completes when the cluster ID of a link is not the agreed ID, with a message that says so.
     pub(super) async fn until_contradicted(&self, link: &Link) -> String {
         loop {
-            if let Some(why) = self.contradiction(link) {
+            // A link that ended in the middle of its health check would lose its vote for a restored cluster.
+            if link.checked_cluster.get() == link.identity.get().cluster_id
+                && let Some(why) = self.contradiction(link)
+            {
                 return why;
             }
             self.changed.notified().await;

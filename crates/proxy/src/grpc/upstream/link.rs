@@ -35,6 +35,8 @@ pub(in crate::grpc) struct Link {
     pub(super) config: Arc<UpstreamConfig>,
     health: Cell<Health>,
     pub(super) identity: Cell<Identity>,
+    /// The cluster ID that the last complete health check has found.
+    pub(super) checked_cluster: Cell<Option<u64>>,
     has_ended: Cell<bool>,
     /// When the member has last shown that it is stopping.
     stop_seen: Cell<Option<Instant>>,
@@ -58,6 +60,7 @@ impl Link {
             config,
             health: Cell::new(Health::Down),
             identity: Cell::default(),
+            checked_cluster: Cell::new(None),
             has_ended: Cell::new(false),
             stop_seen: Cell::new(None),
             version: RefCell::default(),
