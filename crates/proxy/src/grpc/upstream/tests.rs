@@ -210,6 +210,30 @@ fn a_member_may_be_silent_while_it_defragments_and_at_no_other_time() {
 }
 
 #[test]
+fn a_link_to_another_cluster_ends_only_after_its_vote() {
+    run(async |upstream| {
+        let _member = connect(&upstream, 100).await;
+        let link = upstream.link().await.unwrap();
+        let answer_as = |cluster_id| {
+            let mut identity = link.identity.get();
+            (identity.cluster_id, identity.revision) = (Some(cluster_id), 3_000_000);
+            link.identity.set(identity);
+        };
+        let has_ended_after_a_change = async || {
+            upstream.changed.notify_waiters();
+            sleep(MOMENT).await;
+            link.has_ended()
+        };
+        answer_as(1);
+        upstream.record_cluster(&link);
+        answer_as(2);
+        assert!(!has_ended_after_a_change().await);
+        upstream.record_cluster(&link);
+        assert!(has_ended_after_a_change().await);
+    });
+}
+
+#[test]
 fn a_member_does_not_serve_while_it_lags() {
     run(async |upstream| {
         let (member, _) = connect(&upstream, 100).await;
