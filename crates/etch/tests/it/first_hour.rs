@@ -360,9 +360,14 @@ fn wait_for_lease_and_watcher(dir: &Dir, get: &str) {
         let mut stream = TcpStream::connect(first).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
         let page = std::io::read_to_string(stream).unwrap();
-        page.contains("\netcd_debugging_mvcc_watcher_total 1\n")
+        page.split_once("\netcd_debugging_mvcc_watcher_total ")
+            .is_some_and(|(_, count)| !count.starts_with('0'))
     };
-    let has_lease = || dir.command(&leases).output().unwrap().stdout.starts_with(b"found 1 leases");
+    // A client that has started again leaves a second lease behind, and the election has a watcher too.
+    let has_lease = || {
+        let output = dir.command(&leases).output().unwrap();
+        output.status.success() && !output.stdout.starts_with(b"found 0 leases")
+    };
     let deadline = Instant::now() + PATIENCE;
     while !(has_lease() && has_watcher()) {
         assert!(Instant::now() < deadline, "the demo has no lease, or no watcher");
