@@ -25,17 +25,25 @@ type ApiServer struct {
 	URL, Config string
 	Client      *http.Client
 	Log         *Log
+	cmd         *exec.Cmd
 }
 
 // Daemon runs a program of .ci/setup until the test ends.
 func Daemon(t testing.TB, dir string, env []string, program string, args ...string) *Log {
 	t.Helper()
-	cmd, log := exec.Command(Installed(t, program), args...), &Log{}
+	log := &Log{}
+	startDaemon(t, dir, env, log, Installed(t, program), args)
+	return log
+}
+
+func startDaemon(t testing.TB, dir string, env []string, log *Log, path string, args []string) *exec.Cmd {
+	t.Helper()
+	cmd := exec.Command(path, args...)
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = dir, append([]string{"TMPDIR=" + dir}, env...), log, log
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	Fine(t, cmd.Start())
 	t.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
-	return log
+	return cmd
 }
 
 // StartKubernetes starts an API server that keeps its objects in this store.
@@ -52,25 +60,40 @@ func StartAPIServer(t testing.TB, storeURL string, flags ...string) *ApiServer {
 	k := &ApiServer{URL: fmt.Sprint("https://127.0.0.1:", port), Client: &http.Client{
 		Timeout: Patience, Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, MaxIdleConnsPerHost: 32},
 	}}
-	k.Log = Daemon(t, dir, nil, "kube-apiserver", append([]string{
+	k.Log = &Log{}
+	k.cmd = startDaemon(t, dir, nil, k.Log, Installed(t, "kube-apiserver"), append([]string{
 		"--etcd-servers=" + storeURL, "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
 		"--endpoint-reconciler-type=none", fmt.Sprint("--secure-port=", port), "--service-cluster-ip-range=10.96.0.0/16",
 		"--tls-cert-file=" + id.Cert, "--tls-private-key-file=" + id.Key, "--service-account-issuer=https://kubernetes.test",
 		"--service-account-key-file=" + id.Cert, "--service-account-signing-key-file=" + id.Key,
 		"--token-auth-file=" + File(t, dir, "tokens", KubeToken+",admin,admin,system:masters\n"),
 		"--disable-admission-plugins=StorageObjectInUseProtection", "--enable-priority-and-fairness=false",
-	}, flags...)...)
+	}, flags...))
 	k.Config = File(t, dir, "kubeconfig", fmt.Sprintf(`{"apiVersion": "v1", "kind": "Config", "current-context": "test",
 		"clusters": [{"name": "test", "cluster": {"server": %q, "insecure-skip-tls-verify": true}}],
 		"users": [{"name": "test", "user": {"token": %q}}],
 		"contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}]}`, k.URL, KubeToken))
+	k.awaitReady(t)
+	return k
+}
+
+// Restart kills the API server, and starts it again with the same flags and log.
+func (k *ApiServer) Restart(t testing.TB) {
+	t.Helper()
+	Fine(t, k.cmd.Process.Kill())
+	k.cmd.Wait()
+	k.cmd = startDaemon(t, k.cmd.Dir, nil, k.Log, k.cmd.Path, k.cmd.Args[1:])
+	k.awaitReady(t)
+}
+
+func (k *ApiServer) awaitReady(t testing.TB) {
+	t.Helper()
 	Settles(t, "the API server is ready", func() error {
 		if err := k.Call("GET", "/readyz", nil, nil); err != nil {
 			return fmt.Errorf("%w\n%s", err, k.Log.Tail())
 		}
 		return nil
 	})
-	return k
 }
 
 // Settles is `until` for the pace of Kubernetes.

@@ -84,6 +84,15 @@ func (p *controlPlane) run(t *testing.T) {
 		p.deploy(t, planeDeployment{number: 0, replicas: podsPerDeployment, version: 3 + i})
 		p.awaitPods(t, pods)
 	}
+	// A new API server lists all objects at once. The store must refuse none of those lists.
+	start := time.Now()
+	p.api.Restart(t)
+	p.table.add("A restarted API server is ready after", "%.2f s", time.Since(start).Seconds())
+	p.deploy(t, planeDeployment{number: 0, replicas: podsPerDeployment, version: 5})
+	p.awaitPods(t, pods)
+	if failures := p.storeMetric(t, "etch_overload_failures_total"); failures > 0 {
+		t.Errorf("%v calls have failed in an overload", failures)
+	}
 	p.requireNoStorageErrors(t, "after the restarts")
 	p.reportPods(t)
 	if p.storeMetric(t, "etcd_debugging_mvcc_compact_revision") <= 0 {
