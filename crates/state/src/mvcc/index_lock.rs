@@ -2,7 +2,7 @@
 //! long work, because readers run on the threads that also renew leases. Readers use a published
 //! revision, so they do not see newer changes in the index.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 
 use etch_per_thread::Padded;
 
@@ -10,21 +10,15 @@ use super::index::Index;
 use super::store::Store;
 use crate::sync::RwLockWriteGuard;
 
-/// The most changes and reads of values for which the writer keeps readers waiting. The writer does not release the
-/// lock more often, because each time it may have to wait for a reader that walks many keys.
-pub(super) const LOCKED_STEPS_MAX: usize = 256;
-
 #[derive(Debug)]
 pub(super) struct IndexLock<'a> {
     store: &'a Store,
     held: RefCell<Option<RwLockWriteGuard<'a, Padded<Index>>>>,
-    /// The steps that were done under the write lock since the waiting readers were last admitted.
-    steps: Cell<usize>,
 }
 
 impl<'a> IndexLock<'a> {
     pub fn new(store: &'a Store) -> Self {
-        Self { store, held: RefCell::new(None), steps: Cell::new(0) }
+        Self { store, held: RefCell::new(None) }
     }
 
     /// Takes the write lock, unless it is held. Readers wait until `release`.
@@ -36,17 +30,6 @@ impl<'a> IndexLock<'a> {
     /// Releases the write lock.
     pub fn release(&self) {
         self.held.take();
-    }
-
-    /// Counts a change or a read of a value. After [`LOCKED_STEPS_MAX`] of these steps under the write lock, releases
-    /// the lock and lets the waiting readers have their turn.
-    pub fn count_step(&self) {
-        self.steps.update(|steps| steps + usize::from(self.held.borrow().is_some()));
-        if self.steps.get() == LOCKED_STEPS_MAX {
-            self.steps.set(0);
-            self.release();
-            self.store.admit_readers();
-        }
     }
 
     /// Runs a short read of the index, and keeps the write lock if it is held.

@@ -35,8 +35,6 @@ pub(crate) const WALK: usize = 1000;
 pub struct Store {
     /// Every read writes to this lock, so the padding keeps all other data off its cache line.
     pub(super) index: RwLock<Padded<Index>>,
-    /// Each reader that has to wait for the index holds a read lock here meanwhile; see [`Store::admit_readers`].
-    pub(super) waiting_readers: RwLock<()>,
     recent: Padded<RwLock<Tail>>,
     /// The changes up to this main revision are in the current root of the B+tree, so that a read of such a change need
     /// not lock the tail.
@@ -80,7 +78,6 @@ impl Store {
     ) -> Self {
         Self {
             index: RwLock::new(Padded(index)),
-            waiting_readers: RwLock::default(),
             recent: Padded::default(),
             in_tree: AtomicI64::new(revision),
             backend,
@@ -138,17 +135,7 @@ impl Store {
     }
 
     pub(super) fn index(&self) -> RwLockReadGuard<'_, Padded<Index>> {
-        self.index.try_read().unwrap_or_else(|_| {
-            let _waiting = self.waiting_readers.read();
-            self.index.read().expect("a thread panicked with the index locked")
-        })
-    }
-
-    /// Waits until the readers that wait for the index have locked it. The caller must not hold the index's lock.
-    ///
-    /// That lock is not fair: a writer that releases it and takes it again is back before a sleeping reader wakes up.
-    pub(super) fn admit_readers(&self) {
-        drop(self.waiting_readers.write());
+        self.index.read().expect("a thread panicked with the index locked")
     }
 
     pub(super) fn recent(&self) -> RwLockReadGuard<'_, Tail> {

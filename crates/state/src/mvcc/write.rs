@@ -211,6 +211,7 @@ impl WriteBatch<'_> {
             len = kv.encoded_len();
             (u32::try_from(len).expect("a request is smaller than 4 GiB"), kv.row_hash())
         });
+        self.admit_readers();
         let encoded = self.state.arena.encode(EventKind::Put, &kv, len);
         let old = put.previous.map_or(0, |previous| previous.lease);
         if old != 0 && old != lease {
@@ -262,6 +263,7 @@ impl WriteBatch<'_> {
     fn delete(&mut self, leases: &mut dyn LeaseHook, key: &[u8]) -> bool {
         let at = self.next();
         let Some(previous) = self.index.write().delete(key, at) else { return false };
+        self.admit_readers();
         let (encoded, stored) = self.state.arena.encode_tombstone(key, at.main);
         if previous.lease != 0 {
             leases.detach(previous.lease, key);
@@ -269,6 +271,15 @@ impl WriteBatch<'_> {
         self.state.pending.put(Bucket::Key, at.encode_tombstone(), stored);
         self.event(at, encoded, Some(previous));
         true
+    }
+
+    /// Releases the index lock after each change once the batch is large. The lock is not fair, so it must be free much
+    /// of the time, or readers would not get it.
+    fn admit_readers(&self) {
+        const LOCKED_CHANGES_MAX: usize = 256;
+        if self.events.len() >= LOCKED_CHANGES_MAX {
+            self.index.release();
+        }
     }
 
     fn event(&mut self, at: Revision, encoded: Encoded, previous: Option<Version>) {
@@ -280,7 +291,6 @@ impl WriteBatch<'_> {
             other => other,
         };
         self.events.push(Arc::new(Event::of(at, encoded).replacing(previous)));
-        self.index.count_step();
     }
 
     /// Records that the current log entry cannot be applied, because its effect depends on data that cannot be read.
@@ -307,7 +317,6 @@ impl WriteBatch<'_> {
             return Ok(value.clone());
         }
         self.store.unknown.check(revision)?;
-        self.index.count_step();
         let at = self.events.partition_point(|event| event.revision < revision);
         let value = match self.events.get(at) {
             Some(event) if event.revision == revision => event.shared_kv(),
