@@ -97,14 +97,20 @@ func TestWaitingWritesOfCallersWhoHaveLeftAreNotStored(t *testing.T) {
 	}
 }
 
+// dialWithSmallStreams returns a connection on which an unread stream stalls after 64 KiB, without stalling other streams.
+func dialWithSmallStreams(t *testing.T, s *harness.Server) *grpc.ClientConn {
+	conn := harness.OK[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(16<<20)))
+	t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
 func TestStalledReadersHoldUpNoList(t *testing.T) {
 	t.Parallel()
 	s, client := harness.Etch(t, "--threads=1")
 	const keys = 3000
 	harness.PutKeys(t, client, "listed/", keys, 1000)
-	stalled := harness.OK[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(16<<20)))
-	defer stalled.Close()
+	stalled := dialWithSmallStreams(t, s)
 	for _, method := range slices.Repeat([]string{"Range", "RangeStream"}, 5) {
 		path, streams := "/etcdserverpb.KV/"+method, &grpc.StreamDesc{ServerStreams: true}
 		stream := harness.OK[grpc.ClientStream](t)(stalled.NewStream(harness.Timeout(), streams, path))
@@ -124,9 +130,7 @@ func TestWaitingWatchersCatchUp(t *testing.T) {
 	s, client := harness.Etch(t, "--threads=1")
 	const keys = 5000
 	harness.PutKeys(t, client, "listed/", keys, 1000)
-	stalled := harness.OK[*grpc.ClientConn](t)(grpc.NewClient(s.Endpoint(), grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(256<<20)))
-	defer stalled.Close()
+	stalled := dialWithSmallStreams(t, s)
 	create := &pb.WatchCreateRequest{Key: []byte("listed/"), RangeEnd: []byte("listed0"), StartRevision: 1}
 	stall := func(ctx context.Context) {
 		stream := harness.OK[pb.Watch_WatchClient](t)(pb.NewWatchClient(stalled).Watch(ctx))
