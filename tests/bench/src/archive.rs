@@ -37,37 +37,49 @@ pub const ROWS: &[Row] = &[
         name: "archive-off",
         about: "`put` with values that compress to half",
         aims: &[],
-        run: |server, scale| puts(server, scale, Store::None, None),
+        run: |server, scale| puts(server, scale, Store::None, 256, None),
     },
     Row {
         name: "archive-on",
         about: "`archive-off` with an encrypted archive in a directory",
         aims: &[],
-        run: |server, scale| puts(server, scale, Store::Directory, None),
+        run: |server, scale| puts(server, scale, Store::Directory, 256, None),
     },
     Row {
         name: "archive-hangs",
         about: "`archive-off` with an archive whose store never answers",
         aims: &[],
-        run: |server, scale| puts(server, scale, Store::Hanging, None),
+        run: |server, scale| puts(server, scale, Store::Hanging, 256, None),
     },
     Row {
         name: "archive-off-open",
         about: "`archive-off` at 5,000 a second",
         aims: &[],
-        run: |server, scale| puts(server, scale, Store::None, Some(5000.0)),
+        run: |server, scale| puts(server, scale, Store::None, 256, Some(5000.0)),
     },
     Row {
         name: "archive-on-open",
         about: "`archive-on` at 5,000 a second",
         aims: &[],
-        run: |server, scale| puts(server, scale, Store::Directory, Some(5000.0)),
+        run: |server, scale| puts(server, scale, Store::Directory, 256, Some(5000.0)),
     },
     Row {
         name: "archive-hangs-open",
         about: "`archive-hangs` at 5,000 a second",
         aims: &[],
-        run: |server, scale| puts(server, scale, Store::Hanging, Some(5000.0)),
+        run: |server, scale| puts(server, scale, Store::Hanging, 256, Some(5000.0)),
+    },
+    Row {
+        name: "archive-off-12k",
+        about: "`archive-off` with values of 12 kB, at 1,000 a second",
+        aims: &[],
+        run: |server, scale| puts(server, scale, Store::None, 12_000, Some(1000.0)),
+    },
+    Row {
+        name: "archive-on-12k",
+        about: "`archive-on` with values of 12 kB, at 1,000 a second",
+        aims: &[],
+        run: |server, scale| puts(server, scale, Store::Directory, 12_000, Some(1000.0)),
     },
     Row {
         name: "archive-restore",
@@ -81,6 +93,7 @@ fn puts(
     server: &mut Server,
     scale: &Scale,
     store: Store,
+    value_bytes: usize,
     rate: Option<f64>,
 ) -> anyhow::Result<Sample> {
     // This listener never accepts, which simulates a hanging object store.
@@ -99,7 +112,7 @@ fn puts(
         // After a restart on its data, the member would keep its log in memory for replicas.
         server.replace_with(variables)?;
     }
-    let requests = with_random_values(requests::puts(100_000, 256, 1));
+    let requests = with_random_values(requests::puts(100_000, value_bytes, 1));
     match rate {
         Some(rate) => open(server, scale, PUT, requests, rate),
         None => unary(server, scale, PUT, [50, 20], requests),

@@ -20,8 +20,8 @@ ratios: rates, latencies, processor time an operation, memory, bytes written, fl
   --row NAME      only this row, or all that begin alike ('cluster-*'); may be given again
   --page DIR      the rows of docs/reference/benchmarks.md: also prints that page's tables, and writes
                   its chart to DIR/benchmarks.svg, and the README's to DIR/benchmarks-small.svg.
-                  No row gets further rounds, and the long rows (`idle` and those of etcd's
-                  `benchmark`) get only one round
+                  The README's rows get at least five rounds, the other rows of etcd's
+                  `benchmark` get one, and no row gets further rounds
   --large STORE   instead of rows: a large store, such as 30 (GiB in one member) or 3x10 (three
                   members); may be given again. Prints their table for docs/reference/benchmarks.md.
                   Each member gets a memory limit of half its size, which needs root, and needs its

@@ -33,7 +33,10 @@ const LINES: &[(&str, Measure, &str)] = &[
     ("idle", FOLLOWER_MEMORY, "Memory of a follower with 100 MB of values"),
     ("cluster-put-memory", Anonymous, "Memory of all members for 100,000 puts at the highest rate"),
     ("steady-1000", Written, "1,000 puts a second: bytes written for a put"),
+    ("steady-5000", Written, "5,000 puts a second: bytes written for a put"),
+    ("steady-bursts", Written, "Steady puts beside bursts: bytes written for a put"),
     ("logins", Rate, "First logins with a password, one member"),
+    ("logins", Written, "First logins, one member: bytes written for a login"),
     ("logins-repeated", Rate, "Repeated logins, one member"),
     ("logins-repeated-memory", Anonymous, "Memory for 200 repeated logins, one member"),
     ("12k-tls-cluster-put-official", Cpu, "12 kB, TLS: CPU for a put"),
@@ -48,6 +51,9 @@ const HEADLINES: &[(&str, Measure)] = &[
     ("cluster-leader-killed", Pause),
     ("idle", IDLE_CPU),
 ];
+
+/// The figures of [`HEADLINES`] are medians of at least this many rounds.
+const HEADLINE_ROUNDS_MIN: usize = 5;
 
 /// The lines of the proxies' table, which are not in the chart.
 const PROXIES: &[(&str, Measure, &str)] = &[
@@ -65,6 +71,7 @@ const ARCHIVE: &[(&str, &str, &str)] = &[
     ("Highest rate", "archive-off", "archive-on"),
     ("Highest rate, to a store that never answers", "archive-off", "archive-hangs"),
     ("5,000 puts a second", "archive-off-open", "archive-on-open"),
+    ("1,000 puts of 12 kB a second", "archive-off-12k", "archive-on-12k"),
 ];
 
 /// The rounds of each row of a run.
@@ -81,10 +88,16 @@ pub fn is_archive(row: &Row) -> bool {
     ARCHIVE.iter().any(|(_, without, with)| [*without, *with].contains(&row.name))
 }
 
-/// The number of rounds of `row`, if `asked` rounds are asked for. The rows that take 20 s or more on
-/// etcd run only once.
+/// The number of rounds of `row`, if `asked` rounds are asked for. A row that is not a headline runs
+/// only once if it takes 20 s or more on etcd.
 pub fn rounds(row: &Row, asked: usize) -> usize {
-    if row.name.ends_with("-official") || row.name == "idle" { 1 } else { asked }
+    if HEADLINES.iter().any(|(name, _)| *name == row.name) {
+        asked.max(HEADLINE_ROUNDS_MIN)
+    } else if row.name.ends_with("-official") {
+        1
+    } else {
+        asked
+    }
 }
 
 struct Line {
@@ -267,6 +280,13 @@ mod tests {
         for &headline in HEADLINES {
             assert!(LINES.iter().any(|line| (line.0, line.1) == headline), "{headline:?}");
         }
+    }
+
+    #[test]
+    fn a_headline_has_five_rounds_even_if_its_row_is_long() {
+        let rounds_of = |name| rounds(rows().find(|row| row.name == name).unwrap(), 3);
+        let names = ["cluster-put-official", "cluster-get-official", "cluster-put"];
+        assert_eq!(names.map(rounds_of), [5, 1, 3]);
     }
 
     #[test]
