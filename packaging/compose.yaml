@@ -6,7 +6,7 @@
 name: etch
 
 x-member: &member
-  image: ${ETCH_IMAGE:-localhost/etch:0.8.0}
+  image: ${ETCH_IMAGE:-localhost/etch:0.9.0}
   restart: unless-stopped
   # A member with many clients drains them for up to 20 s. By default, Docker would kill it after 10 s.
   stop_grace_period: 40s
