@@ -14,8 +14,8 @@ KUBERNETES = 'k8s.io/apiserver'
 SUITES = ('common', 'e2e', 'robustness', 'kubernetes')
 
 # All packages of the API server that have tests with an etcd.
-KUBERNETES_PACKAGES = ('storage/etcd3', 'storage/cacher', 'storage/storagebackend/factory', 'registry/generic/registry',
-                       'reconcilers', 'util/peerproxy')
+KUBERNETES_PACKAGES = ('storage/etcd3', 'storage/cacher', 'storage/cacher/delegator', 'storage/storagebackend/factory',
+                       'registry/generic/registry', 'reconcilers', 'util/peerproxy')
 
 # Go cannot list subtests. These are all scenarios of robustness/scenarios/scenarios.go that need no LazyFS.
 TRAFFIC = ('EtcdHighTraffic', 'EtcdTrafficDeleteLeases', 'KubernetesHighTraffic', 'KubernetesLowTraffic')

@@ -10,6 +10,7 @@ import (
 	_ "k8s.io/apiserver/pkg/reconcilers"
 	_ "k8s.io/apiserver/pkg/registry/generic/registry"
 	_ "k8s.io/apiserver/pkg/storage/cacher"
+	_ "k8s.io/apiserver/pkg/storage/cacher/delegator"
 	_ "k8s.io/apiserver/pkg/storage/etcd3"
 	_ "k8s.io/apiserver/pkg/storage/storagebackend/factory"
 	_ "k8s.io/apiserver/pkg/util/peerproxy"

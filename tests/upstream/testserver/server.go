@@ -23,6 +23,9 @@ import (
 	recorders "k8s.io/apiserver/pkg/storage/testing"
 )
 
+// T is the type that Kubernetes' helpers pass on to RunEtcd.
+type T = testing.TB
+
 var usedPorts atomic.Int32
 
 // newURLs returns an unused address. The test has its own network namespace, so all ports are free.
@@ -30,8 +33,8 @@ func newURLs() []url.URL {
 	return []url.URL{{Scheme: "http", Host: fmt.Sprint("localhost:", 12000+usedPorts.Add(1))}}
 }
 
-// NewTestConfig returns the configuration of a single server without fsync, as Kubernetes' tests expect.
-func NewTestConfig(t testing.TB) *embed.Config {
+// newConfig returns the configuration of a single server without fsync, as Kubernetes' tests expect.
+func newConfig(t testing.TB) *embed.Config {
 	config := embed.NewConfig()
 	clients, peers := newURLs(), newURLs()
 	config.ListenClientUrls, config.AdvertiseClientUrls = clients, clients
@@ -43,10 +46,11 @@ func NewTestConfig(t testing.TB) *embed.Config {
 	return config
 }
 
-// RunEtcd starts a server for the duration of the test, and returns a client. The configuration may be nil.
-func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
-	if config == nil {
-		config = NewTestConfig(t)
+// RunEtcd starts a server for the duration of the test, and returns a client. The edits change its configuration.
+func RunEtcd(t testing.TB, edits ...func(*embed.Config)) *kubernetes.Client {
+	config := newConfig(t)
+	for _, edit := range edits {
+		edit(config)
 	}
 	ctx, cancel := context.WithTimeout(start(t, flags(config)), time.Minute)
 	defer cancel()
