@@ -13,10 +13,12 @@ export ETCH_BIN=$target/release/etch SCENARIOS_BIN=$built/examples/scenarios ETC
 
 go_flags=(-short -json -vet=off -seeds 2 -kills 60)
 
-# The tests of tests/interop that need the packaged image, and all tests that the step `interop` leaves to other steps.
+# The tests of tests/interop that need the packaged image, the tests that build Kubernetes' API server, and all tests that the
+# step `interop` leaves to other steps.
 image_tests=(TestImage TestChart TestChartChanges TestCompose)
-separate_tests=("${image_tests[@]}" TestScenarios TestEetcd TestOldReleases TestEtcdTarball TestBoot TestEndurance TestSyscallSweep
-  TestPacketNetwork TestLeasePromise TestRoundTrips TestDrillSequences)
+kubernetes_tests=(TestKubernetesUpdates TestReplicasServeKubernetes TestTracingContinuesFromKubernetes TestExportOfKubernetes)
+separate_tests=("${image_tests[@]}" "${kubernetes_tests[@]}" TestScenarios TestEetcd TestOldReleases TestEtcdTarball TestBoot
+  TestEndurance TestSyscallSweep TestPacketNetwork TestLeasePromise TestRoundTrips TestDrillSequences)
 
 # Downloads are made here, since a download at a low priority can run into its timeout.
 setup() {

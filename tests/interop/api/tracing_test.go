@@ -220,11 +220,11 @@ func TestTracingShowsNoSecrets(t *testing.T) {
 }
 
 func TestTracingContinuesFromKubernetes(t *testing.T) {
-	harness.SkipUnlessNightly(t, "starts an API server")
+	harness.SkipUnlessNightly(t, "builds an API server")
 	t.Parallel()
 	s, c := startTraced(t, "etch")
-	k := harness.StartKubernetes(t, s.Server, "--tracing-config-file="+harness.File(t, t.TempDir(), "tracing",
-		"apiVersion: apiserver.config.k8s.io/v1beta1\nkind: TracingConfiguration\nsamplingRatePerMillion: 10000\nendpoint: "+c.address))
+	k := harness.StartNewestAPIServer(t, "http://"+s.Server.Endpoint(), "--tracing-config-file="+harness.File(t, t.TempDir(), "tracing",
+		"apiVersion: apiserver.config.k8s.io/v1\nkind: TracingConfiguration\nsamplingRatePerMillion: 10000\nendpoint: "+c.address))
 	id := newTraceID()
 	request := harness.OK[*http.Request](t)(http.NewRequest("POST", k.URL+"/api/v1/namespaces", strings.NewReader(`{"metadata": {"name": "shop"}}`)))
 	request.Header = http.Header{"Authorization": {"Bearer " + harness.KubeToken}, "Content-Type": {"application/json"}, "Traceparent": {id.header()}}

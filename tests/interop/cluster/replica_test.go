@@ -240,12 +240,11 @@ func TestReplicaHasTheQuotaOfItsSource(t *testing.T) {
 
 // The API server's watch must show each object once, through the loss of a source and of each replica.
 func TestReplicasServeKubernetes(t *testing.T) {
-	harness.SkipUnlessNightly(t, "the API server takes long to start")
+	harness.SkipUnlessNightly(t, "builds an API server")
 	t.Parallel()
 	c := harness.RunSources(t, 3)
 	a, b := harness.StartReplica(t, "a", c.Peers), harness.StartReplica(t, "b", c.Peers)
-	// The flag adds to the list.
-	k := harness.StartKubernetes(t, a.Server, "--etcd-servers=http://"+b.OwnEndpoint())
+	k := harness.StartNewestAPIServer(t, "http://"+a.Server.Endpoint()+",http://"+b.OwnEndpoint())
 	const path = "/api/v1/namespaces/default/configmaps"
 	request := harness.OK[*http.Request](t)(http.NewRequestWithContext(t.Context(), "GET", k.URL+path+"?watch=1&timeoutSeconds=300", nil))
 	request.Header.Set("Authorization", "Bearer "+harness.KubeToken)

@@ -13,12 +13,16 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
 )
 
 const KubeToken = "test-token"
+
+// newestKubernetes is the release that the module in the directory kubernetes pins.
+const newestKubernetes = "1.38"
 
 // ApiServer is a running kube-apiserver.
 type ApiServer struct {
@@ -46,14 +50,30 @@ func startDaemon(t testing.TB, dir string, env []string, log *Log, path string, 
 	return cmd
 }
 
-// StartKubernetes starts an API server that keeps its objects in this store.
-func StartKubernetes(t testing.TB, store *Server, flags ...string) *ApiServer {
+// StartAPIServer starts the API server of .ci/setup, which keeps its objects in the store with this URL.
+func StartAPIServer(t testing.TB, storeURL string, flags ...string) *ApiServer {
 	t.Helper()
-	return StartAPIServer(t, "http://"+store.Endpoint(), flags...)
+	return startAPIServer(t, Installed(t, "kube-apiserver"), storeURL, flags)
 }
 
-// StartAPIServer starts an API server that keeps its objects in the store with this URL.
-func StartAPIServer(t testing.TB, storeURL string, flags ...string) *ApiServer {
+var buildNewestAPIServer = sync.OnceValue(func() error {
+	return BuildIn("kubernetes", OldBin, "kube-apiserver", "k8s.io/kubernetes/cmd/kube-apiserver")
+})
+
+// StartNewestAPIServer is StartAPIServer with the newest Kubernetes, which it builds if need be. The build takes minutes, so
+// list the test in kubernetes_tests of .ci/steps.sh. The controllers of StartControllers are too old for this API server.
+func StartNewestAPIServer(t testing.TB, storeURL string, flags ...string) *ApiServer {
+	t.Helper()
+	Fine(t, buildNewestAPIServer())
+	k := startAPIServer(t, filepath.Join(OldBin, "kube-apiserver"), storeURL, flags)
+	var version struct{ Major, Minor string }
+	if Fine(t, k.Call("GET", "/version", nil, &version)); version.Major+"."+version.Minor != newestKubernetes {
+		t.Fatalf("the API server has version %+v, not %s", version, newestKubernetes)
+	}
+	return k
+}
+
+func startAPIServer(t testing.TB, program, storeURL string, flags []string) *ApiServer {
 	t.Helper()
 	dir, port := t.TempDir(), FreePort(t)
 	id := NewAuthority(t, "kubernetes").Sign(t, "api-server", nil)
@@ -61,7 +81,7 @@ func StartAPIServer(t testing.TB, storeURL string, flags ...string) *ApiServer {
 		Timeout: Patience, Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, MaxIdleConnsPerHost: 32},
 	}}
 	k.Log = &Log{}
-	k.cmd = startDaemon(t, dir, nil, k.Log, Installed(t, "kube-apiserver"), append([]string{
+	k.cmd = startDaemon(t, dir, nil, k.Log, program, append([]string{
 		"--etcd-servers=" + storeURL, "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
 		"--endpoint-reconciler-type=none", fmt.Sprint("--secure-port=", port), "--service-cluster-ip-range=10.96.0.0/16",
 		"--tls-cert-file=" + id.Cert, "--tls-private-key-file=" + id.Key, "--service-account-issuer=https://kubernetes.test",
@@ -111,22 +131,27 @@ func (k *ApiServer) StartControllers(t testing.TB, further ...string) {
 		"--kube-api-qps=200", "--controllers="+strings.Join(controllers, ","))
 }
 
-// StatefulSetController returns the program of the directory statefulset, which it builds if need be.
+// StatefulSetController returns the program of the directory kubernetes/statefulset, which it builds if need be.
 func StatefulSetController(t testing.TB) string {
 	t.Helper()
 	const name = "statefulset-controller"
-	Fine(t, BuildIn("statefulset", OldBin, name, "."))
+	Fine(t, BuildIn("kubernetes", OldBin, name, "./statefulset"))
 	return filepath.Join(OldBin, name)
 }
 
 // StartKubernetesForChart starts an API server and controllers that treat a StatefulSet as Kubernetes 1.37 and later do.
 func StartKubernetesForChart(t testing.TB) *ApiServer {
 	t.Helper()
-	k := StartKubernetes(t, StartServer(t, "etch"), "--feature-gates=MaxUnavailableStatefulSet=true")
+	k := StartAPIServer(t, "http://"+StartServer(t, "etch").Endpoint(), "--feature-gates=MaxUnavailableStatefulSet=true")
 	k.StartControllers(t)
 	Daemon(t, t.TempDir(), nil, StatefulSetController(t), "--kubeconfig="+k.Config)
 	return k
 }
+
+// HTTPStatus is the error that Call wraps if a response has no status of success.
+type HTTPStatus int
+
+func (s HTTPStatus) Error() string { return fmt.Sprint(int(s), " ", http.StatusText(int(s))) }
 
 // Call sends a request. The body is JSON as a string, or a value. A *string receives the response as text.
 func (k *ApiServer) Call(method, path string, body, into any) error {
@@ -154,8 +179,10 @@ func (k *ApiServer) Call(method, path string, body, into any) error {
 	defer response.Body.Close()
 	answer, err := io.ReadAll(response.Body)
 	switch {
-	case err != nil || response.StatusCode >= 300:
-		return fmt.Errorf("%s %s: %s: %s (%v)", method, path, response.Status, answer, err)
+	case err != nil:
+		return fmt.Errorf("%s %s: %s: %w", method, path, response.Status, err)
+	case response.StatusCode >= 300:
+		return fmt.Errorf("%s %s: %w: %s", method, path, HTTPStatus(response.StatusCode), answer)
 	case into == nil:
 		return nil
 	}

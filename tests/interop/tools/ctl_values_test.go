@@ -68,7 +68,8 @@ func TestKubernetesValues(t *testing.T) {
 	encryption := harness.File(t, t.TempDir(), "encryption", `{"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
 		"resources": [{"resources": ["podtemplates"],
 		"providers": [{"aescbc": {"keys": [{"name": "a", "secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}]}}]}]}`)
-	k := harness.StartKubernetes(t, store, "--feature-gates=CBORServingAndStorage=true", "--encryption-provider-config="+encryption)
+	k := harness.StartAPIServer(t, "http://"+store.Endpoint(), "--feature-gates=CBORServingAndStorage=true",
+		"--encryption-provider-config="+encryption)
 	k.Define(t, "shop.test", "Cart")
 	for _, object := range kubernetesObjects() {
 		harness.Fine(t, k.Call("POST", object[0], `{"metadata": {"name": "web"}, `+object[1]+"}", nil))

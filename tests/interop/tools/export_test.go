@@ -177,10 +177,10 @@ func TestExportWithoutAServer(t *testing.T) {
 }
 
 func TestExportOfKubernetes(t *testing.T) {
-	harness.SkipUnlessNightly(t, "starts an API server")
+	harness.SkipUnlessNightly(t, "builds an API server")
 	t.Parallel()
 	store := harness.StartServer(t, "etch")
-	k := harness.StartKubernetes(t, store)
+	k := harness.StartNewestAPIServer(t, "http://"+store.Endpoint())
 	k.Define(t, "shop.test", "Cart")
 	for _, object := range kubernetesObjects() {
 		harness.Fine(t, k.Call("POST", object[0], `{"metadata": {"name": "web"}, `+object[1]+"}", nil))
