@@ -90,8 +90,10 @@ func (p *controlPlane) run(t *testing.T) {
 	p.table.add("A restarted API server is ready after", "%.2f s", time.Since(start).Seconds())
 	p.deploy(t, planeDeployment{number: 0, replicas: podsPerDeployment, version: 5})
 	p.awaitPods(t, pods)
-	if failures := p.storeMetric(t, "etch_overload_failures_total"); failures > 0 {
-		t.Errorf("%v calls have failed in an overload", failures)
+	if p.store.Program != "etcd" {
+		if failures := p.storeMetric(t, "etch_overload_failures_total"); failures > 0 {
+			t.Errorf("%v calls have failed in an overload", failures)
+		}
 	}
 	p.requireNoStorageErrors(t, "after the restarts")
 	p.reportPods(t)
