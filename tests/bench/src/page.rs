@@ -181,7 +181,10 @@ impl Page {
     pub fn tables(&self) -> String {
         let is_better = |line: &&Line| line.factor >= BETTER;
         comparison("Where etch is better", self.members.iter().filter(is_better))
-            + &comparison("Where it is not", self.members.iter().filter(|line| !is_better(line)))
+            + &comparison(
+                "Where etch is behind",
+                self.members.iter().filter(|line| !is_better(line)),
+            )
             + &comparison("Proxies", self.proxies.iter())
             + &self.archive_table
     }
@@ -322,7 +325,7 @@ mod tests {
         let lock = [vec![(P50, 1900.0, 2000.0)]];
         let page = Page::new(&[(row("cluster-put"), &put), (row("steady-lock"), &lock)]);
         let tables = page.tables();
-        let (better, not) = tables.split_once("Where it is not").unwrap();
+        let (better, not) = tables.split_once("Where etch is behind").unwrap();
         assert!(better.contains("load generator | 8,900/s | 53,000/s | 5.9 |"), "{better}");
         assert!(not.contains("median latency | 1.9 ms | 2.0 ms | 0.95 |"), "{not}");
         assert_eq!(page.chart().matches("height='15'").count(), 2);
