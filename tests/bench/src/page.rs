@@ -2,6 +2,7 @@
 //! chosen figures, each with its load in words.
 
 use std::fmt::Write as _;
+use std::ops::Range;
 
 use crate::measure::Measure::{self, Anonymous, Cpu, P50, P99, Pause, Rate, Written};
 use crate::ordinary::{FOLLOWER_MEMORY, IDLE_CPU};
@@ -179,12 +180,12 @@ impl Page {
 
     /// All tables in Markdown. The factor of a line decides whether the line counts as better.
     pub fn tables(&self) -> String {
-        let is_better = |line: &&Line| line.factor >= BETTER;
-        comparison("Where etch is better", self.members.iter().filter(is_better))
-            + &comparison(
-                "Where etch is behind",
-                self.members.iter().filter(|line| !is_better(line)),
-            )
+        let within = |factors: Range<f64>| {
+            self.members.iter().filter(move |line| factors.contains(&line.factor))
+        };
+        comparison("Where etch is better", self.members.iter().filter(|line| line.factor >= BETTER))
+            + &comparison("Ties", within(1.0..BETTER))
+            + &comparison("Where etch is behind", within(0.0..1.0))
             + &comparison("Proxies", self.proxies.iter())
             + &self.archive_table
     }
@@ -323,11 +324,18 @@ mod tests {
         let row = |name| rows().find(|row| row.name == name).unwrap();
         let put = [vec![(Rate, 8918.0, 52_758.0)]];
         let lock = [vec![(P50, 1900.0, 2000.0)]];
-        let page = Page::new(&[(row("cluster-put"), &put), (row("steady-lock"), &lock)]);
+        let logins = [vec![(Rate, 20.0, 22.0)]];
+        let page = Page::new(&[
+            (row("cluster-put"), &put),
+            (row("steady-lock"), &lock),
+            (row("logins"), &logins),
+        ]);
         let tables = page.tables();
-        let (better, not) = tables.split_once("Where etch is behind").unwrap();
+        let (better, others) = tables.split_once("## Ties").unwrap();
+        let (ties, behind) = others.split_once("## Where etch is behind").unwrap();
         assert!(better.contains("load generator | 8,900/s | 53,000/s | 5.9 |"), "{better}");
-        assert!(not.contains("median latency | 1.9 ms | 2.0 ms | 0.95 |"), "{not}");
-        assert_eq!(page.chart().matches("height='15'").count(), 2);
+        assert!(ties.contains("one member | 20/s | 22/s | 1.1 |"), "{ties}");
+        assert!(behind.contains("median latency | 1.9 ms | 2.0 ms | 0.95 |"), "{behind}");
+        assert_eq!(page.chart().matches("height='15'").count(), 3);
     }
 }
