@@ -243,19 +243,19 @@ impl Recovery {
         Ok(recovered)
     }
 
-    /// Whether the directory has no log, or a blank log that may be replaced. A freshly restored database has a cluster
-    /// even without a log.
+    /// Whether the directory has no log, or a blank log that may be replaced. A database that has applied entries or
+    /// was restored has a cluster even without a log.
     ///
     /// # Errors
     /// The existing WAL cannot be read.
     pub fn has_no_cluster(&self, disk: &dyn Disk) -> Result<bool, RecoverError> {
         // Lossy: opening the directory reports a database that cannot be read.
-        let is_restored = || {
+        let has_data = || {
             Database::read(disk, &self.db(), self.backend.checks)
-                .is_ok_and(|it| it.is_freshly_restored)
+                .is_ok_and(|it| it.applied > 0 || it.is_freshly_restored)
         };
         let has_no_log = !self.has_wal(disk)? || self.may_create && self.blank_log(disk)?.is_some();
-        Ok(has_no_log && !is_restored())
+        Ok(has_no_log && !has_data())
     }
 
     /// Returns the ids in the log, if there is a log and it has no entry, term or snapshot.

@@ -118,6 +118,8 @@ var procedures = []struct {
 		restore 1 list=1 wal-dir=off; expect backup; start 1; check 1`},
 	{"restore/without-the-wal-dir-by-etcdctl-3.4", works, `set 1 wal-dir;` + one + `save 1; write 1; stop 1; wipe 1
 		restore 1 list=1 wal-dir=off tool=etcdctl-3.4; expect backup; start 1; check 1`},
+	{"restore/without-the-wal-dir-on-a-member-that-has-joined", mistake, `set 1 wal-dir;` + one + `save 1; write 1; stop 1; wipe 1
+		restore 1 list=1 wal-dir=off tool=etcdctl-3.4; expect backup; set 1 state=existing; start 1; check 1`},
 	{"restore/beside-the-old-log", mistake, `set 1 wal-dir;` + one + `save 1; write 1; stop 1; wipe 1 keep-wal-dir
 		restore 1 list=1 wal-dir=off; expect backup; start 1; check 1`},
 
