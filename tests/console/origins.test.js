@@ -7,7 +7,7 @@ import { createServer, request } from 'node:http';
 import { connect } from 'node:net';
 import { createInterface } from 'node:readline';
 import { after, test } from 'node:test';
-import { newContext } from './page.js';
+import { newContext, REBOUND_NAME } from './page.js';
 import { Server } from './server.js';
 
 const site = createServer((_, response) => response.end('another site')).listen(0, '127.0.0.1');
@@ -71,8 +71,7 @@ test('a page of another site gets no access by default', async (t) => {
   const proxy = await startProxy(t, member, '127.0.0.3', []);
   assert.deepEqual(await attempt(member, SITE, member.client), NOTHING);
   assert.deepEqual(await attempt(member, SITE, proxy), NOTHING);
-  // Chromium resolves this name to loopback, as it would resolve the name of a site after DNS rebinding.
-  const rebound = member.client.replace('127.0.0.1', 'news.localhost');
+  const rebound = member.client.replace('127.0.0.1', REBOUND_NAME);
   assert.deepEqual(await attempt(member, `${rebound}/version`, rebound), NOTHING);
 });
 

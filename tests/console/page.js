@@ -12,12 +12,18 @@ const HALF_SCREEN = { width: 800, height: 800 };
 /** Pictures of the views are left here, to be looked at. */
 const PICTURES = process.env.CONSOLE_PICTURES;
 
+/**
+ * The browser resolves this name to loopback, like the name of a site after DNS rebinding. A name below `localhost`
+ * would not do: no site can own such a name, so the browser trusts it, and sends it `Sec-Fetch-Site`.
+ */
+export const REBOUND_NAME = 'news.example';
+
 /** Chromium as the system has it, without requests of its own. */
 function launch() {
   const args = ['background-networking', 'component-update', 'sync', 'gpu', 'quic'].map((name) => `--disable-${name}`);
   return chromium.launch({
     executablePath: process.env.CHROMIUM_BIN ?? '/usr/bin/chromium',
-    args: [...args, '--no-first-run'],
+    args: [...args, '--no-first-run', '--no-proxy-server', `--host-resolver-rules=MAP ${REBOUND_NAME} 127.0.0.1`],
   });
 }
 
