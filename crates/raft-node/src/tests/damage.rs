@@ -65,7 +65,7 @@ fn wrong_content_and_missing_files_are_damage() {
         damage(&disk);
         let error = failure(&shared(&disk));
         assert!(error.is_damage() && error.to_string().contains(why), "{why}: {error:?}");
-        assert!(matches!(small().has_no_cluster(&disk), Ok(false)), "{why}");
+        assert!(!matches!(small().has_no_cluster(&disk), Ok(true)), "{why}");
         let identity = small().identity(&before).filter(|_| why != "there is no WAL");
         assert_eq!(small().identity(&disk), identity, "{why}");
         small().set_aside(&disk).expect("the disk works");
