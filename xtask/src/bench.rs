@@ -20,7 +20,7 @@ const OFFICIAL: [(&str, &str, &str); 3] = [
 pub fn run(root: &Path, mut args: Vec<String>) -> anyhow::Result<()> {
     let target = target_dir(root);
     let asks_only = args.iter().any(|arg| matches!(arg.as_str(), "--help" | "-h" | "--list"));
-    let pgo = take_pgo(&mut args)?;
+    let pgo = take_pgo(&mut args)?.as_deref().map(dist::read).transpose()?;
     let loader = if args.iter().any(|arg| arg == "--quick") {
         // `--quick` only checks that the benchmark runs, so reuse the debug build of the tests.
         program(root, "etch-bench")?

@@ -30,7 +30,8 @@ cargo xtask dist --bin PATH [--busybox PATH] [--out DIR]
 
   --target TARGET  what to build for, such as aarch64-unknown-linux-gnu (default: this machine)
   --profile NAME   how to build: `dist`, the default, takes long, and `dev` is for trying the packages on x86-64
-  --pgo PATH       optimize for x86-64 with this profile of `cargo xtask train`, and copy it beside the packages
+  --pgo PATH       optimize for x86-64 with this profile of `cargo xtask train`, and copy it beside the packages. It
+                   needs llvm-profdata, as `train` does, and ignores RUSTFLAGS
   --bin PATH       pack this program and build none (default: ETCH_BIN, if set and nothing is said of a build). In
                    an image it has to be a static one, as this command builds it
   --busybox PATH   the shell of the second image: static, and for the same processor (default: /bin/busybox,
@@ -77,10 +78,10 @@ impl<'a> Run<'a> {
 }
 
 /// Builds the program that ships, and gives its path. Without a target it is for this machine. `pgo`
-/// names a profile of `cargo xtask train`.
-pub fn build(root: &Path, target: Option<&str>, pgo: Option<&Path>) -> anyhow::Result<PathBuf> {
+/// is the content of a profile of `cargo xtask train`.
+pub fn build(root: &Path, target: Option<&str>, pgo: Option<&[u8]>) -> anyhow::Result<PathBuf> {
     match pgo {
-        Some(path) => pgo::build(root, target, &read(path)?),
+        Some(profile) => pgo::build(root, target, profile),
         None => program::build(root, target, PROFILE, &[]),
     }
 }
@@ -92,10 +93,11 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
         return Ok(());
     };
     let target = options.target.as_deref();
+    let pgo = options.pgo.as_deref().map(read).transpose()?;
     let bin = match (options.bin, &options.profile) {
         (Some(bin), _) => bin,
         (None, Some(profile)) => program::build(root, target, profile, &[])?,
-        (None, None) => build(root, target, options.pgo.as_deref())?,
+        (None, None) => build(root, target, pgo.as_deref())?,
     };
     let program = Program::of(&bin)?;
     let processor = program.elf.processor;
@@ -112,8 +114,11 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let run = Run::new(root, time(root));
     let licenses = licenses(root)?;
     let name = format!("etch-{VERSION}-linux-{}", processor.rust);
-    if let Some(path) = &options.pgo {
-        write(&out.join(format!("{name}.profdata")), &read(path)?)?;
+    let profile_copy = out.join(format!("{name}.profdata"));
+    match &pgo {
+        Some(profile) => write(&profile_copy, profile)?,
+        // The profile of an earlier build does not belong to these packages.
+        None => remove(&profile_copy, fs::remove_file)?,
     }
     for (items, about, name) in [
         (
@@ -206,6 +211,15 @@ fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
+/// Reads a file. The error names the file.
+pub fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     fs::read(path).map_err(|e| anyhow!("{}: {e}", path.display()))
+}
+
+/// Removes `path` with the function `delete`. A path that does not exist is no error.
+fn remove<'p>(path: &'p Path, delete: fn(&'p Path) -> io::Result<()>) -> anyhow::Result<()> {
+    match delete(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(anyhow!("{}: {e}", path.display())),
+        _ => Ok(()),
+    }
 }

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fs, io};
+use std::{env, fs};
 
 use anyhow::{anyhow, bail, ensure};
 use regex::Regex;
 
-use super::{PROFILE, command_output, image, program, read, write};
+use super::{PROFILE, command_output, image, program, read, remove, write};
 use crate::{bench, finish, target_dir};
 
 const HELP: &str = "\
@@ -66,7 +66,7 @@ const LOADS: [&str; 2] = ["quiet", "saturated"];
 pub fn build(root: &Path, target: Option<&str>, profile: &[u8]) -> anyhow::Result<PathBuf> {
     let is_supported = target.map_or(env::consts::ARCH == "x86_64", |target| target == TARGET);
     ensure!(is_supported, "--pgo is only for {TARGET}");
-    // rustc would only warn, and build without the profile.
+    // With a wrong or damaged file, rustc would at most warn, and build without the profile.
     ensure!(profile.starts_with(MAGIC), "--pgo: the file is no profile of `cargo xtask train`");
     // Cargo repeats a build if its flags change, so the name follows from the contents.
     let name = format!("{}.profdata", image::digest(profile).trim_start_matches("sha256:"));
@@ -74,8 +74,26 @@ pub fn build(root: &Path, target: Option<&str>, profile: &[u8]) -> anyhow::Resul
     if !fs::read(&copy).is_ok_and(|copied| copied == profile) {
         write(&copy, profile)?;
     }
+    command_output(Command::new(find_profdata()?).arg("show").arg(&copy))
+        .map_err(|why| anyhow!("--pgo: the profile cannot be read: {why}"))?;
     let used = format!("-Cprofile-use={}", copy.display());
-    program::build(root, Some(TARGET), PROFILE, &[&used, NO_VALUES])
+    let built = program::build(root, Some(TARGET), PROFILE, &[&used, NO_VALUES])?;
+    check_fit(profile, &read(&built)?)?;
+    Ok(built)
+}
+
+/// Fails unless the profile has the symbol of the program's `main`. That symbol contains a hash of
+/// the versions of the compiler and of all crates. rustc silently ignores counts of other symbols.
+fn check_fit(profile: &[u8], program: &[u8]) -> anyhow::Result<()> {
+    let main = regex::bytes::Regex::new("_RNvCs[0-9A-Za-z]+_4etch4main")?;
+    let symbol = |file| main.find(file).map(|found| found.as_bytes());
+    let built = symbol(program).ok_or_else(|| anyhow!("the program has no symbol of `main`"))?;
+    ensure!(
+        symbol(profile) == Some(built),
+        "--pgo: the profile was trained with other versions of the crates or of the compiler. \
+         Use those versions, or run `cargo xtask train`"
+    );
+    Ok(())
 }
 
 /// Runs `cargo xtask train` with the arguments that follow `train`.
@@ -93,6 +111,8 @@ pub fn train(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let profdata = is_due("merge").then(find_profdata).transpose()?;
     let dir = directory(root)?;
     let etch = dir.join("etch");
+    // If a stage fails, `dist` must not find the profile of an earlier training.
+    remove(&dir.join("etch.profdata"), fs::remove_file)?;
     if is_due("build") {
         instrument(root, &dir, &etch)?;
     }
@@ -124,7 +144,7 @@ fn instrument(root: &Path, dir: &Path, etch: &Path) -> anyhow::Result<()> {
     let generate = format!("-Cprofile-generate={}%c", dir.join("running").display());
     let flags = [&generate, "-Cllvm-args=-runtime-counter-relocation", NO_VALUES];
     let built = program::build(root, Some(TARGET), PROFILE, &flags)?;
-    LOADS.iter().try_for_each(|load| remove_dir(&dir.join(load)))?;
+    LOADS.iter().try_for_each(|load| remove(&dir.join(load), fs::remove_dir_all))?;
     fs::copy(&built, etch).map(drop).map_err(|e| anyhow!("{}: {e}", etch.display()))
 }
 
@@ -148,15 +168,15 @@ fn saturated(root: &Path, etch: &Path) -> anyhow::Result<Command> {
     Ok(bench)
 }
 
-/// Runs a load, and keeps its counts in `dir/name`, also if a part of the load has failed.
+/// Runs a load, and keeps its counts in `dir/name`. A load that fails leaves no counts there, because
+/// [`merge`] would give even the counts of a failed start half of the weight.
 fn record(dir: &Path, name: &str, load: Command) -> anyhow::Result<()> {
     let (running, kept) = (dir.join("running"), dir.join(name));
-    remove_dir(&running)?;
-    remove_dir(&kept)?;
-    let finished = finish(load, &format!("the {name} load"));
-    let moved = fs::rename(&running, &kept);
-    finished?;
-    moved.map_err(|e| anyhow!("the program has left no counts in {}: {e}", running.display()))
+    remove(&running, fs::remove_dir_all)?;
+    remove(&kept, fs::remove_dir_all)?;
+    finish(load, &format!("the {name} load"))?;
+    fs::rename(&running, &kept)
+        .map_err(|e| anyhow!("the program has left no counts in {}: {e}", running.display()))
 }
 
 /// Merges the counts of the loads into `dir/etch.profdata`.
@@ -170,6 +190,7 @@ fn merge(profdata: &Path, dir: &Path) -> anyhow::Result<()> {
     };
     let mut loads = Vec::new();
     for load in LOADS {
+        ensure!(dir.join(load).is_dir(), "the {load} load has no counts; run the stage `{load}`");
         let merged = dir.join(format!("{load}.profdata"));
         command_output(merge_into(&merged).arg(dir.join(load)))?;
         let summary = command_output(Command::new(profdata).arg("show").arg(&merged))?;
@@ -213,13 +234,6 @@ fn number_after(label: &str, output: &str) -> anyhow::Result<u64> {
     Ok(found.ok_or_else(|| anyhow!("`{label}` is missing in: {output}"))?[1].parse()?)
 }
 
-fn remove_dir(dir: &Path) -> anyhow::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(anyhow!("{}: {e}", dir.display())),
-        _ => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -243,5 +257,29 @@ mod tests {
         let why = |target, profile| build(empty.path(), Some(target), profile).unwrap_err();
         assert!(why("aarch64-unknown-linux-gnu", MAGIC).to_string().contains("only for x86_64"));
         assert!(why(TARGET, b"\x81rforpl\xff").to_string().contains("no profile"));
+    }
+
+    #[test]
+    fn a_profile_fits_only_the_program_with_the_same_symbols() {
+        let program = b"\0_start\0_RNvCs8uYu7SMjPuf_4etch4main\0";
+        check_fit(b"\x01_RNvCs8uYu7SMjPuf_4etch4main\x02", program).unwrap();
+        for other in [&b"\x01_RNvCsjz52pv5b3bX_4etch4main\x02"[..], b"foo"] {
+            assert!(check_fit(other, program).unwrap_err().to_string().contains("other versions"));
+        }
+    }
+
+    #[test]
+    fn a_load_that_fails_leaves_no_counts_to_merge() {
+        let dir = tempfile::tempdir().unwrap();
+        let load = |status| {
+            let mut load = Command::new("sh");
+            load.args(["-c", &format!("mkdir running && exit {status}")]).current_dir(&dir);
+            record(dir.path(), "quiet", load)
+        };
+        load(0).unwrap();
+        assert!(dir.path().join("quiet").is_dir());
+        load(1).unwrap_err();
+        let why = merge(Path::new("false"), dir.path()).unwrap_err().to_string();
+        assert!(why.contains("run the stage `quiet`"), "{why}");
     }
 }
