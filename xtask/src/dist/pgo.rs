@@ -143,8 +143,9 @@ fn instrument(root: &Path, dir: &Path, etch: &Path) -> anyhow::Result<()> {
     // file, and which needs their relocation. The loads also clear LLVM_PROFILE_FILE.
     let generate = format!("-Cprofile-generate={}%c", dir.join("running").display());
     let flags = [&generate, "-Cllvm-args=-runtime-counter-relocation", NO_VALUES];
-    let built = program::build(root, Some(TARGET), PROFILE, &flags)?;
+    remove(etch, fs::remove_file)?;
     LOADS.iter().try_for_each(|load| remove(&dir.join(load), fs::remove_dir_all))?;
+    let built = program::build(root, Some(TARGET), PROFILE, &flags)?;
     fs::copy(&built, etch).map(drop).map_err(|e| anyhow!("{}: {e}", etch.display()))
 }
 
