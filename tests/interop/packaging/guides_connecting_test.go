@@ -47,7 +47,9 @@ class Example {
 func (c connectingClient) check(t *testing.T) {
 	runner, examples := harness.Installed(t, c.runner), guideExamples(t, c.language)
 	command := func(name, port string) []string {
-		code, path := strings.ReplaceAll(examples[name], ":2379", ":"+port), filepath.Join(t.TempDir(), c.file)
+		// Java loads the client's classes during the first call. On a busy machine, that takes longer than the example waits.
+		code := strings.NewReplacer(":2379", ":"+port, "(10, SECONDS)", "(60, SECONDS)").Replace(examples[name])
+		path := filepath.Join(t.TempDir(), c.file)
 		imports := strings.Join(importLine.FindAllString(code, -1), "")
 		harness.Fine(t, os.WriteFile(path, fmt.Appendf(nil, c.program, imports, importLine.ReplaceAllString(code, "")), 0o644))
 		return []string{runner, path}
