@@ -40,14 +40,14 @@ pub fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Compiles the Rust code of a package and its dependencies, without linking. Their C code would need the system's SDK,
-/// so the C compiler is one that writes empty files.
+/// Compiles the Rust code of a package and its dependencies, without linking. Their C and C++ code would need the system's
+/// SDK, so the compiler is one that writes empty files.
 fn type_check(root: &Path, target: &str, package: &str) -> anyhow::Result<()> {
     let stub = target_dir(root).join(target).join("cc");
     script(&stub, include_str!("platforms/cc.sh"))?;
     let mut check = cargo_command(root, &["clippy", "--target", target, "--package", package]);
     check.args(["--", "-D", "warnings"]);
-    for tool in ["CC", "AR"] {
+    for tool in ["CC", "CXX", "AR"] {
         check.env(format!("{tool}_{}", target.replace('-', "_")), &stub);
     }
     check.env("AWS_LC_SYS_PREBUILT_NASM", "1");
